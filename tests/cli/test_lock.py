@@ -183,12 +183,13 @@ def test_retry_count_0_makes_one_attempt(scripted, run):
 
 
 @pytest.mark.timing
-def test_lock_retries_for_retry_count_times_retry_delay(scripted, run):
+def test_retry_delay_follows_each_attempt(scripted, run):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     start = time.monotonic()
     assert run("--redis", server.url, "lock", "r", TTL, "--retry-count=2", "--retry-delay=500")[0] == 1
-    assert 1 <= time.monotonic() - start < 1.5
-    assert len(server.named("SET")) >= 2
+    assert 1.5 <= time.monotonic() - start < 2
+    assert len(server.named("SET")) == 3
+    assert not server.named("PTTL")
 
 
 def test_negative_retry_count_waits_forever(masters, run):
@@ -269,7 +270,6 @@ def test_ignored_signal_does_not_interrupt_wait(masters, run):
     streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with Command(["nohup", *words], env=environment(), text=True, **streams) as waiting:
         assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
-        wait_until(servers[0].waiters)
         waiting.send_signal(signal.SIGHUP)
         run(*urls(servers), "unlock", "r", out.strip())
         key, _ = waiting.communicate(timeout=60)

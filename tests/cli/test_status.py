@@ -48,8 +48,8 @@ def test_status_shows_holder_and_acquisition_time(servers, dlm, run, decoded):
 @pytest.mark.slow
 def test_waiter_count_is_labeled_as_processes(servers, run):
     _, key, _ = run(*urls(servers), "lock", "r", "5m")
-    with command(*urls(servers), "lock", "r", "20s", "--retry-count=-1") as waiting:
-        assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
+    with command(*urls(servers), "run", "r", "--wait=forever", "--", "true") as waiting:
+        assert waiting.stderr.readline().endswith("; waiting\n")
         wait_until(lambda: run(*urls(servers), "status", "r")[1].endswith("; 1 process waiting\n"))
         wait_until(lambda: " 1 process " in run(*urls(servers), "list")[1])
         run(*urls(servers), "unlock", "r", key.strip())

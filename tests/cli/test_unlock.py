@@ -45,8 +45,8 @@ def test_force_unlock_prompts_on_terminal(masters, run, monkeypatch, answer, cod
 def test_force_unlock_wakes_waiter(masters, run):
     servers = masters(3)
     run(*urls(servers), "lock", "r", "1h")
-    with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=3600000") as waiting:
-        assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
+    with command(*urls(servers), "run", "r", "--wait=forever", "--", "true") as waiting:
+        assert waiting.stderr.readline().endswith("; waiting\n")
         assert run(*urls(servers), "unlock", "--force", "r")[0] == 0
         assert waiting.wait(timeout=60) == 0
 

@@ -6,6 +6,7 @@ redlock-py needs a separate environment, because both packages are named ``redlo
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import subprocess
@@ -16,7 +17,7 @@ import pytest
 import redis
 
 from redlock import Lock
-from support.locks import PROMPT, TTL, held, manager, nothing_left
+from support.locks import PROMPT, TTL, held, manager, nothing_left, occupy
 from support.scripted import OK
 from support.servers import wait_until
 
@@ -408,3 +409,122 @@ except RuntimeError:
 """
     results, _ = compare(program, masters(1))
     assert results == [True, False]
+
+
+def test_patch_applies_after_modules_are_reimported(redlock_py, masters):
+    """To locate the source of `--cov=package.module`, coverage.py imports the package and then forgets its imports."""
+    (server,) = masters(1)
+    program = """
+import sys
+from unittest import mock
+if sys.argv[2] == "with a pytest plugin":
+    import redlock
+before = set(sys.modules)
+import redis, redlock
+redlock.Redlock([sys.argv[1]])
+for name in set(sys.modules) - before:
+    if name.startswith(("redis", "redlock")):
+        del sys.modules[name]
+import redis, redlock
+dlm = redlock.Redlock([sys.argv[1]], 1, 0.01)
+with mock.patch("redis.Redis.set", return_value=None):
+    assert dlm.lock("r", 20_000) is False
+"""
+    for python, variant in (redlock_py, "alone"), (sys.executable, "with a pytest plugin"):
+        subprocess.run([python, "-c", program, server.url, variant], timeout=120, check=True)
+    assert server.keys() == set()
+
+
+@pytest.mark.parametrize("module", ["mock.MagicMock()", "mock.Mock(spec=['StrictRedis'])"])
+def test_mocked_redis_package_is_called(redlock_py, module):
+    program = f"""
+import sys
+from unittest import mock
+redis = sys.modules["redis"] = {module}
+sys.modules["redis.exceptions"] = mock.MagicMock()
+from redlock import Redlock
+dlm = Redlock(["redis://h", dict(host="i")])
+dlm.unlock(dlm.lock("r", 20_000))
+for client in redis.StrictRedis.from_url.return_value, redis.StrictRedis.return_value:
+    assert [call[0] for call in client.method_calls] == ["set", "eval"], client.method_calls
+"""
+    for python in redlock_py, sys.executable:
+        subprocess.run([python, "-c", program], timeout=120, check=True)
+
+
+def test_unlock_accepts_result_of_mocked_lock(run, masters):
+    run(masters(1), "from unittest import mock", "assert await Redlock(urls).unlock(mock.MagicMock()) is None")
+
+
+# -- contention --------------------------------------------------------------------------------------------------------
+
+
+def test_contended_lock_only_makes_its_attempts(run, masters):
+    (server,) = masters(1)
+    occupy([server], "busy", ttl=300_000)
+    with server.client().monitor() as monitor:
+        run([server], "for _ in range(2): assert not await Redlock(urls, 4, 0.02).lock('busy', HOUR)")
+        server.admin.echo("end")
+        commands = list(iter(lambda: monitor.next_command()["command"], "ECHO end"))
+    about_lock = [command.split() for command in commands if "busy" in command]
+    names = [words[0].upper() for words in about_lock]
+    assert names.count("SET") == 8
+    assert set(names) <= {"SET", "EVAL", "EVALSHA", "GET", "DELIFEQ"}
+    assert {word for words in about_lock for word in words if "busy" in word} == {"busy"}
+    assert not any("TRACKING" in command for command in commands)
+
+
+WAITING_THREADS = """
+import sys, threading
+from redlock import Redlock
+dlm = Redlock(sys.argv[1:], 5)
+threads = [threading.Thread(target=dlm.lock, args=("r", 20_000)) for _ in range(200)]
+for thread in threads:
+    thread.start()
+"""
+
+
+@pytest.mark.timing
+def test_waiting_threads_need_no_more_connections(redlock_py, masters, through):
+    (server,) = masters(1)
+    occupy([server])
+    theirs, ours = through(server), through(server)
+    for python, proxy in (redlock_py, theirs), (sys.executable, ours):
+        proxy.delay = 0.01
+        subprocess.run([python, "-c", WAITING_THREADS, proxy.url], capture_output=True, timeout=120, check=True)
+    assert 0 < len(ours.links) <= len(theirs.links)
+
+
+BUSY_WORKER = """
+import sys, time
+from redlock import Redlock
+dlm = Redlock(sys.argv[1:], 3, 0.05)
+print(flush=True)
+sys.stdin.read()
+end = time.monotonic() + 3
+while time.monotonic() < end:
+    if lock := dlm.lock("r", 20_000):
+        time.sleep(0.005)
+        dlm.unlock(lock)
+    print(bool(lock))
+    time.sleep(0.0075)
+"""
+
+
+@pytest.mark.timing
+def test_rolling_deploy_does_not_starve_old_processes(redlock_py, masters):
+    (server,) = masters(1)
+    with contextlib.ExitStack() as stack:
+        workers = []
+        for python in [redlock_py] * 3 + [sys.executable] * 3:
+            command = [python, "-c", BUSY_WORKER, server.url]
+            workers.append(
+                stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+            )
+            workers[-1].stdout.readline()
+        for worker in workers:
+            worker.stdin.close()  # starts the loop
+        old_calls = [line for worker in workers[:3] for line in worker.stdout.read().split()]
+        for worker in workers:
+            assert worker.wait() == 0
+    assert old_calls.count(b"True") / len(old_calls) > 0.65

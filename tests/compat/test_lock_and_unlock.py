@@ -312,9 +312,11 @@ def test_unlock_without_a_lock_raises_attribute_error(manage, masters, nothing):
 @pytest.mark.parametrize(
     "lock, name", [(Lock(0, None, b"key"), "resource"), (Lock(0, "r", None), "key"), (Lock(0, "r", key=True), "key")]
 )
-def test_unlock_with_invalid_field_raises_type_error(manage, masters, lock, name):
-    with pytest.raises(TypeError, match=f"{name} must be str, bytes"):
-        manage(masters(1)).unlock(lock)
+def test_unlock_with_invalid_field_logs_error(manage, masters, caplog, lock, name):
+    assert manage(masters(1)).unlock(lock) is None
+    (record,) = caplog.records
+    assert record.levelno == logging.ERROR
+    assert f"{name} must be str, bytes" in record.getMessage()
 
 
 def test_unlock_logs_errors_and_does_not_raise(masters, manage, caplog):

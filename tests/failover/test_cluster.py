@@ -13,7 +13,7 @@ import redis
 import valkey.asyncio
 
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_native, manager, nothing_left, take
+from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_native, manager, nothing_left, patient, take
 from support.loops import run
 from support.scripted import NIL, OK, Act, Late
 from support.servers import wait_until
@@ -125,6 +125,36 @@ def test_semaphore_uses_permits_of_responsive_shards(interface, kind, timeout):
             semaphore.acquire(timeout=timeout).release()
     finally:
         cluster.stop()
+
+
+@pytest.mark.parametrize("names", [["{app}:7"], ["r"], ["b", "f"]], ids="+".join)
+def test_queue_is_on_shard_of_its_lock(cluster, names, caplog):
+    owner = cluster.owner(names[0])
+    others = [node for node in cluster.nodes if node is not owner]
+    dlm = manager([patient(owner)])
+    try:
+        for node in others:
+            node.freeze()
+        with ThreadPoolExecutor() as pool, dlm.mutex(names):
+            waiter = pool.submit(take, dlm, names)
+            wait_until(lambda: owner.admin.keys("*::rlqueue*"))
+            assert dlm.locked(names[0])
+        waiter.result().release()
+    finally:
+        for node in others:
+            node.thaw()
+    assert "timed out" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["a{b", "a}b", "{}a", "}a", "a}{b"])
+def test_name_with_stray_braces_has_queue(cluster, name, caplog):
+    dlm = manager([cluster])
+    with ThreadPoolExecutor() as pool, dlm.mutex(name):
+        waiter = pool.submit(take, dlm, name)
+        wait_until(lambda: dlm.status(name).waiting)
+    waiter.result().release()
+    nothing_left(cluster.nodes)
+    assert "unavailable" not in caplog.text
 
 
 # -- restart_guard -----------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, Redlock
-from support.locks import PROMPT, TTL, occupy, take
+from support.locks import PROMPT, occupy, take
 from support.programs import Program
 from support.servers import wait_until
 
@@ -98,10 +98,9 @@ def test_looping_processes_get_equal_shares(urls):
     assert 5 <= max(shares) <= 1.2 * min(shares), shares
 
 
-def test_staggered_waiters_are_served_in_order(request, urls):
-    """The waiters alternate between threads and asyncio. Without tracking, `lock()` does not queue."""
-    has_tracking = request.node.callspec.params["urls"] in WITH_TRACKING
-    served = {name: [] for name in [*LOCKS, *(["lock()"] if has_tracking else [])]}
+def test_staggered_waiters_are_served_in_order(urls):
+    """The waiters alternate between threads and asyncio."""
+    served = {name: [] for name in LOCKS}
 
     def wait(name, number):
         def use():
@@ -112,12 +111,7 @@ def test_staggered_waiters_are_served_in_order(request, urls):
             async with AsyncRedlock(separate(urls, number)) as adlm, LOCKS[name](adlm):
                 use()
 
-        if name == "lock()":
-            dlm = Redlock(separate(urls, number), retry_count=100)
-            lock = dlm.lock("plain", TTL)
-            use()
-            dlm.unlock(lock)
-        elif number % 2:
+        if number % 2:
             asyncio.run(wait_in_asyncio())
         else:
             with LOCKS[name](Redlock(separate(urls, number))):
@@ -127,7 +121,7 @@ def test_staggered_waiters_are_served_in_order(request, urls):
     holds = {name: contextlib.ExitStack() for name in served}
     with LOCKS["semaphore"](dlm), ThreadPoolExecutor(4 * len(served)) as threads:
         for name, hold in holds.items():
-            hold.enter_context(dlm.mutex("plain") if name == "lock()" else LOCKS[name](dlm))
+            hold.enter_context(LOCKS[name](dlm))
         for number in range(4):
             for name in served:
                 waiters[name].append(threads.submit(wait, name, number))

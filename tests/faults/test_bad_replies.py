@@ -322,13 +322,13 @@ def test_failed_attempt_releases_minority_grant(scripted):
 
 @pytest.mark.timing
 def test_retries_contact_one_master_first(scripted):
-    """Contenders that contact all masters in parallel split the vote. Only the first and last attempts do so."""
+    """Contenders that contact all masters in parallel split the vote. Only the first attempt does so."""
     servers = [scripted(always("SET", NIL)) for _ in range(5)]
-    assert manager(servers, retry_count=4, retry_delay=0.1).lock("r", TTL) is False
+    assert manager(servers, retry_delay=0.1).mutex("r").acquire(timeout=0.6) is False
     *others, first = sorted(len(server.named("SET")) for server in servers)
-    assert first == 4
-    assert max(others) == 2
-    assert sum(others) >= 4  # the masters that were connected when each of these attempts was decided
+    assert first >= 4
+    assert max(others) == 1
+    assert sum(others) >= 2  # the masters that were connected when that attempt was decided
 
 
 @pytest.mark.timing
@@ -336,10 +336,10 @@ def test_managers_agree_on_first_master(scripted):
     """Two managers must contact the same master first. Otherwise it could not decide between them."""
     servers = [scripted(always("SET", NIL)) for _ in range(5)]
     for _ in range(2):
-        assert manager(servers, retry_count=4, retry_delay=0.1).lock("r", TTL) is False
+        assert manager(servers, retry_delay=0.1).mutex("r").acquire(timeout=0.6) is False
     *others, first = sorted(len(server.named("SET")) for server in servers)
-    assert first == 8
-    assert max(others) <= 4
+    assert first >= 8
+    assert max(others) <= 2
 
 
 def test_retry_fans_out_after_first_master_grants(scripted):

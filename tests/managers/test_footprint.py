@@ -6,7 +6,8 @@ import time
 
 import pytest
 
-from support.locks import TTL, nothing_left, occupy
+from redlock import Lock
+from support.locks import TTL, nothing_left, occupy, take
 from support.servers import wait_until
 
 pytestmark = pytest.mark.once
@@ -55,10 +56,10 @@ def test_release_racing_last_read_leaves_no_tracking_entry(interface, spawn, thr
     server = spawn()
     slow = through(server)
     slow.delay_requests = 0.1
-    waiter = interface.redlock([slow.url], retry_count=20, retry_delay=1)
+    waiter = interface.redlock([slow.url], retry_delay=1)
     direct = interface.redlock([server.url])
     occupy([server], ttl=1500)
-    direct.unlock(waiter.lock("r", TTL))
+    direct.unlock(Lock(0, "r", take(waiter, renew=False).key))
     time.sleep(3 * slow.delay_requests)  # until the waiter's last commands have arrived
     nothing_left([server])
     wait_until(lambda: server.info("tracking_total_keys") == 0, timeout=3)

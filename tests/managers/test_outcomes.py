@@ -184,7 +184,7 @@ def test_extend_reports_expiry_or_takeover(interface, delegates, servers):
         (lambda dlm, lease: dlm.mutex("r", timeout=-2), ValueError, "timeout must be"),
         (lambda dlm, lease: dlm.mutex("r", retry_count=1), TypeError, "retry_count"),
         (lambda dlm, lease: dlm.unlock(False), AttributeError, "resource"),
-        (lambda dlm, lease: dlm.unlock(Lock(0, "r", None)), TypeError, "key must be"),
+        (lambda dlm, lease: dlm.extend(Lock(0, "r", None), 1000), TypeError, "key must be"),
         (lambda dlm, lease: dlm.unlock(lease), AttributeError, "resource"),
         (lambda dlm, lease: dlm.extend(False, TTL), AttributeError, "resource"),
         (lambda dlm, lease: dlm.extend(Lock(0, "r", b"key"), 2), ValueError, "validity"),

@@ -150,7 +150,7 @@ impl Background for Noted {
 fn contended_lock_queues_no_repair() {
     let noted = Noted::default();
     let mut harness = Harness::awaiting(3, &[], Arc::new(RepairQueue::new(Box::new(noted.clone()))));
-    let request = Request { retry: Retry::Count(1), retry_delay: Duration::ZERO, ..harness.request() };
+    let request = Request { retry: Retry::Never, ..harness.request() };
     let (_keep, cancel) = oneshot::channel();
     let mut result = harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
     harness.turn();

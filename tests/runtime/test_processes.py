@@ -25,6 +25,16 @@ pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 
 HANG_TIMEOUT = 20.0  # seconds; a program that takes longer hangs
 
+# Says "waiting" once a call of `dlm` has made its first attempt.
+ANNOUNCE_WAIT = """
+    def announce_wait():
+        while not dlm.stats().waiting:
+            time.sleep(0.005)
+        say("waiting")
+
+    threading.Thread(target=announce_wait).start()
+"""
+
 
 def urls(places):
     return [place.url for place in places]
@@ -239,21 +249,21 @@ def test_release_is_sent_before_immediate_exit(masters, through):
     proxies = [through(server) for server in servers]
     holder = manager(servers)
     lock = holder.lock("r", TTL)
-    source = """
-    dlm = Redlock(sys.argv[1:], 100_000, 1.0)
+    source = f"""
+    dlm = Redlock(sys.argv[1:], 100_000, 0.2)
     dlm.unlock(dlm.lock("warm", 20000))
-    say("ready")
+    {ANNOUNCE_WAIT}
     lock = dlm.lock("r", 20000)
     dlm.unlock(lock)
     os._exit(0)
     """
     with Program(source, *urls(proxies)) as program:
-        assert program.hear() == "ready"
-        wait_until(lambda: holder.status("r").waiting)
+        assert program.hear() == "waiting"
+        wait_until(lambda: any(b"NX" in link.sent for link in proxies[2].links[1:]), what="an attempt by the driver")
         proxies[2].delay = 0.5
         holder.unlock(lock)
         assert program.finish() == (0, "", "")
-    wait_until(lambda: held(servers) == [None] * 3)  # its queue entry may stay for three seconds
+    wait_until(lambda: held(servers) == [None] * 3)
 
 
 @pytest.mark.slow
@@ -590,7 +600,7 @@ def test_fork_in_signal_handler_leaves_wait_to_parent(masters, through, ends):
     dlm = Redlock(sys.argv[2:], 1000, 600)
     say("waiting")
     try:
-        lock = dlm.lock("r", 20000)
+        lock = take(dlm, renew=False)
     except (RuntimeError, SystemExit):
         os._exit(os.getpid() == parent)
     say(os.waitpid(child, 0)[1], bool(lock), lock.key.decode())
@@ -615,22 +625,25 @@ def test_fork_in_signal_handler_leaves_wait_to_parent(masters, through, ends):
 # -- signals -----------------------------------------------------------------------------------------------------------
 
 
-def test_ctrl_c_interrupts_wait(masters, timed):
-    """`lock` raises KeyboardInterrupt immediately, during a retry delay, and only the holder's key remains."""
+WAITING_CALLS = pytest.mark.parametrize("call", ["dlm.lock('r', 20000)", "take(dlm)"], ids=["lock", "mutex"])
+
+
+@WAITING_CALLS
+def test_ctrl_c_interrupts_wait(masters, timed, call):
+    """The call raises KeyboardInterrupt immediately, between attempts, and only the holder's key remains."""
     servers = masters(3)
     holder = manager(servers)
     lock = holder.lock("r", TTL)
-    source = """
+    source = f"""
     dlm = Redlock(sys.argv[1:], 1000, 30)
-    say("waiting")
+    {ANNOUNCE_WAIT}
     try:
-        dlm.lock("r", 20000)
+        {call}
     except KeyboardInterrupt:
         say("interrupted")
     """
     with Program(source, *urls(servers)) as program:
         assert program.hear() == "waiting"
-        wait_until(lambda: any(server.waiters() for server in servers))
         time.sleep(0.3)  # so that the signal arrives between attempts
         sent = time.monotonic()
         program.interrupt()
@@ -789,12 +802,13 @@ def test_second_exception_is_chained_to_first(masters):
         assert program.finish() == (0, "", "")
 
 
-def test_signal_handler_can_lock_during_wait(masters):
+@WAITING_CALLS
+def test_signal_handler_can_lock_during_wait(masters, call):
     """A handler runs inside the waiting call and may use the same manager."""
     servers = masters(3)
     holder = manager(servers)
     lock = holder.lock("r", TTL)
-    source = """
+    source = f"""
     dlm = Redlock(sys.argv[1:], 100_000, 0.05)
 
     def handler(*_):
@@ -803,12 +817,11 @@ def test_signal_handler_can_lock_during_wait(masters):
         say("handled", bool(own))
 
     signal.signal(signal.SIGUSR1, handler)
-    say("waiting")
-    say(bool(dlm.lock("r", 20000)))
+    {ANNOUNCE_WAIT}
+    say(bool({call}))
     """
     with Program(source, *urls(servers)) as program:
         assert program.hear() == "waiting"
-        wait_until(lambda: any(server.waiters() for server in servers))
         program.interrupt(signal.SIGUSR1)
         assert program.hear() == "handled True"
         holder.unlock(lock)
@@ -837,12 +850,11 @@ def test_injected_exception_interrupts_wait(masters, thread, call):
     lock = manager(servers).lock("r", TTL)
     source = (
         RAISE
-        + """
+        + f"""
     dlm = Redlock(sys.argv[3:], 1000, 600)
-    calls = {"lock": lambda: dlm.lock("r", 20000), "acquire": dlm.mutex("r", ttl=20, timeout=1000).acquire}
-
+    calls = dict(lock=lambda: dlm.lock("r", 20000), acquire=dlm.mutex("r", ttl=20, timeout=1000).acquire)
+    {ANNOUNCE_WAIT}
     def work():
-        say("waiting")
         try:
             calls[sys.argv[2]]()
         except TimeLimit:
@@ -863,7 +875,7 @@ def test_injected_exception_interrupts_wait(masters, thread, call):
     )
     with Program(source, thread, call, *urls(servers), timeout=HANG_TIMEOUT) as program:
         assert program.hear() == "waiting"
-        wait_until(lambda: any(server.waiters() for server in servers))
+        wait_until(lambda: call == "lock" or any(server.waiters() for server in servers))
         program.say()
         assert program.hear() == "raised"
         assert is_held(servers, lock)

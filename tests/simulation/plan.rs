@@ -375,7 +375,7 @@ impl Plan {
         self.clients[0].workers = random.random_range(4..=6);
         (self.resources, self.operations, self.tick) = (1, 8, 1);
         (self.ttl_ms, self.end, self.lost_pushes) = (500, 2 * SECOND, 0.0);
-        (self.tries, self.retry_delay, self.timeout) = (1000, 30 * MS, None);
+        (self.tries, self.retry_delay, self.timeout) = (u64::MAX, 30 * MS, Some(30 * SECOND));
         for at in (0..self.end / (10 * MS)).map(|step| step * 10 * MS) {
             self.faults.push((at, Fault::Pause { client: 0, lasting: random.random_range(MS..=8 * MS) }));
         }

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, QuorumUnavailable
-from support.locks import PROMPT, TTL, manager, occupy, take
+from support.locks import PROMPT, manager, occupy, take
 from support.servers import queue_key, wait_until
 
 pytestmark = pytest.mark.once
@@ -118,7 +118,7 @@ def test_denied_queue_does_not_affect_other_names(interface, masters, caplog):
         waiter = pool.submit(take, dlm, timeout=PROMPT)
         wait_until(server.waiters)
     waiter.result().release()
-    assert caplog.text.count("~redlock-rs:queue:*") == 1
+    assert caplog.text.count("queue is unavailable") == 1
 
 
 @both_apis
@@ -208,13 +208,16 @@ def test_final_attempt_asks_all_servers(interface, servers, through):
 
 
 @both_apis
-def test_queue_keys_do_not_start_with_lock_name(interface, masters):
-    (server,) = masters(1)
-    with ThreadPoolExecutor() as pool, manager([server]).mutex("lock:seat:7"):
-        waiter = pool.submit(interface.manager([server], 1000, 0.2).lock, "lock:seat:7", TTL)
-        wait_until(lambda: len(server.keys()) == 3)
-        assert server.admin.keys("lock:*") == [b"lock:seat:7"]
-    assert waiter.result()
+@pytest.mark.parametrize("name", ["r", "{tag}r", "r{", "r}", "{}r"])
+def test_queue_keys_stay_within_prefix(interface, spawn, name):
+    server = spawn("--user", "tenant", "on", ">pw", "~a:*", "+@all")
+    dlm = interface.redlock([server.url.replace("//", "//tenant:pw@")], prefix="a:")
+    with ThreadPoolExecutor() as pool, manager([server]).mutex(f"a:{name}"):
+        waiter = pool.submit(take, dlm, name)
+        wait_until(lambda: len(server.keys()) == 3, what="the lock, its queue and a wake-up key")
+        wait_until(lambda: [(status.name, status.waiting) for status in dlm.locks()] == [(name, 1)])
+    waiter.result().release()
+    assert server.admin.acl_log() == []
 
 
 @both_apis
