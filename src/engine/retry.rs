@@ -13,7 +13,7 @@ use rand::RngExt;
 use crate::engine::call::{AttemptResult, Call};
 use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::engine::{Masters, give_up};
-use crate::timing::MIN_RETRY_DELAY;
+use crate::timing::{DEFAULT_TIMEOUT, MIN_RETRY_DELAY};
 
 impl Call {
     /// Continues after a failed first attempt, until the lock is acquired or the call has made `attempts` in all.
@@ -59,7 +59,8 @@ impl Call {
         if !self.was_split() {
             return Duration::ZERO;
         }
-        let longest = next_delay.saturating_add(2 * self.round_duration);
+        let two_rounds = (2 * self.round_duration).min(DEFAULT_TIMEOUT); // the process may have been paused in mid-round
+        let longest = next_delay.saturating_add(two_rounds);
         masters.handle().with_random(|random| random.random_range(Duration::ZERO..=longest))
     }
 }
