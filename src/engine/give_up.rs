@@ -3,17 +3,39 @@
 use std::time::Duration;
 
 use crate::engine::Masters;
-use crate::engine::request::{AcquireFailure, Request, Vote, failure_reason};
+use crate::engine::request::{Request, Vote, is_contended};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
 use crate::timing::DEFAULT_TIMEOUT;
 
-/// Logs why a call has used up its attempts. `votes` are those of the last attempt.
-pub(super) fn log_cause(masters: &Masters, request: &Request, votes: &[Vote]) {
-    if !request.has_usable_ttl() || failure_reason(votes, request.quorum) == AcquireFailure::Contended {
-        return;
+/// Warns, once, that the TTL leaves no validity, most likely because it was meant as seconds.
+pub(super) fn warn_of_unusable_ttl(masters: &Masters, request: &Request) {
+    let why = format!("a TTL of {} ms does not even cover clock drift", request.ttl_ms);
+    warn_once(masters, request, "unusable_ttl", &why);
+}
+
+/// Warns, once, if the attempt with these `votes` failed only because it ran out of time.
+pub(super) fn warn_if_too_slow(masters: &Masters, request: &Request, votes: &[Vote]) {
+    let failures = failures(masters, request, votes);
+    let is_outage = !quorum::is_possible(masters.len(), failures.len(), request.quorum);
+    if request.has_usable_ttl() && !is_outage && !is_contended(votes, request.quorum) {
+        let why = format!(
+            "an attempt took more than half the TTL of {} ms, so Redis is too slow or the TTL too short",
+            request.ttl_ms
+        );
+        warn_once(masters, request, "short_ttl", &why);
     }
+}
+
+fn warn_once(masters: &Masters, request: &Request, topic: &'static str, why: &str) {
+    let Some(master) = masters.first() else { return };
+    let name = request.target.display_name();
+    master.health().warn_once(topic, format!("cannot acquire lock '{name}': {why} (the TTL is in milliseconds)"));
+}
+
+/// Returns each master that has failed, with its error.
+fn failures<'a>(masters: &'a Masters, request: &Request, votes: &'a [Vote]) -> Vec<(&'a Master, &'a Error)> {
     let mut failures = Vec::new();
     for (master, vote) in masters.iter().zip(votes) {
         if let Err(error) = vote
@@ -22,24 +44,7 @@ pub(super) fn log_cause(masters: &Masters, request: &Request, votes: &[Vote]) {
             failures.push((master.as_ref(), error));
         }
     }
-    if quorum::is_possible(masters.len(), failures.len(), request.quorum) {
-        warn_of_ttl(masters, request, "short_ttl", "Redis must reply within half of that time");
-    } else {
-        log_outage(masters, request, &failures);
-    }
-}
-
-/// Warns that the TTL leaves no validity, most likely because it was meant as seconds.
-pub(super) fn warn_of_unusable_ttl(masters: &Masters, request: &Request) {
-    warn_of_ttl(masters, request, "unusable_ttl", "it does not cover the allowance for clock drift");
-}
-
-fn warn_of_ttl(masters: &Masters, request: &Request, topic: &'static str, why: &str) {
-    let Some(master) = masters.first() else { return };
-    let name = request.target.display_name();
-    let ttl = request.ttl_ms;
-    let problem = format!("a TTL of {ttl} ms is too short, because {why}");
-    master.health().warn_once(topic, format!("cannot acquire lock '{name}': {problem} (the TTL is in milliseconds)"));
+    failures
 }
 
 /// Returns whether `error` shows a failing master. A round ends after half the TTL, so with a short TTL, even a
@@ -52,11 +57,13 @@ fn is_fault_of_master(master: &Master, error: &Error, request: &Request) -> bool
     error.is_failure()
 }
 
-/// Logs an error, unless the failures that were already logged as errors are enough to prevent a quorum.
-fn log_outage(masters: &Masters, request: &Request, failures: &[(&Master, &Error)]) {
-    let Some((first, _)) = failures.first() else { return };
+/// Logs an error if failing masters prevented a quorum, unless that outage has already been logged as an error.
+pub(super) fn log_if_outage(masters: &Masters, request: &Request, votes: &[Vote]) {
+    let failures = failures(masters, request, votes);
+    let Some(&(first, _)) = failures.first() else { return };
     let logged = masters.iter().filter(|master| master.health().is_outage_logged()).count();
-    if !quorum::is_possible(masters.len(), logged, request.quorum) {
+    let prevent_quorum = |count| !quorum::is_possible(masters.len(), count, request.quorum);
+    if !prevent_quorum(failures.len()) || prevent_quorum(logged) {
         return;
     }
     let mut causes = Vec::new();

@@ -15,6 +15,9 @@ use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::engine::{Masters, give_up};
 use crate::timing::{DEFAULT_TIMEOUT, MIN_RETRY_DELAY};
 
+/// The first two attempts may each have to connect, so only a later one shows that the TTL is too short.
+const ATTEMPTS_BEFORE_WARNING: u64 = 3;
+
 impl Call {
     /// Continues after a failed first attempt, until the lock is acquired or the call has made `attempts` in all.
     pub(super) async fn sleep_and_retry(
@@ -27,9 +30,10 @@ impl Call {
         let _retrying = masters.contention.retrying.enter();
         let delay = request.retry_delay.max(MIN_RETRY_DELAY);
         let mut previous_jitter = Duration::ZERO;
-        for attempts_left in (0..attempts).rev() {
+        for attempt in 1..=attempts {
+            let is_last = attempt == attempts;
             // Each pause makes up for the jitter of the previous one, so that the total time stays the same.
-            let next_delay = if attempts_left > 0 { delay } else { Duration::ZERO };
+            let next_delay = if is_last { Duration::ZERO } else { delay };
             let jitter = self.jitter(masters, next_delay);
             let end = masters.handle().now().after(delay).after(jitter).before(previous_jitter);
             previous_jitter = jitter;
@@ -38,8 +42,12 @@ impl Call {
             if cancel.is_terminated() {
                 break;
             }
-            if attempts_left == 0 {
-                give_up::log_cause(masters, request, self.votes.as_deref().unwrap_or_default());
+            let votes = self.votes.as_deref().unwrap_or_default();
+            if is_last || attempt >= ATTEMPTS_BEFORE_WARNING {
+                give_up::warn_if_too_slow(masters, request, votes);
+            }
+            if is_last {
+                give_up::log_if_outage(masters, request, votes);
                 break;
             }
             match self.ask_outside_queue(masters, request, &mut cancel).await {

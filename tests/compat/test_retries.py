@@ -174,5 +174,16 @@ def test_ttl_below_two_round_trips_warns_once(interface, masters, through, caplo
     dlm.unlock(dlm.lock("r", TTL))
     proxy.delay = 0.06
     assert [dlm.lock("r", 60), dlm.lock("s", 60)] == [False, False]
-    assert caplog.text.count("a TTL of 60 ms is too short") == 1
+    assert caplog.text.count("half the TTL of 60 ms") == 1
     assert messages(caplog, logging.ERROR) == []
+
+
+def test_short_ttl_is_reported_while_attempts_remain(interface, masters, through, caplog):
+    proxy = through(masters(1)[0])
+    proxy.delay = 0.15
+    dlm = interface.redlock([f"{proxy.url}?socket_timeout=10"], 200, 0.02)
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(dlm.lock, "r", 200)
+        wait_until(lambda: "half the TTL of 200 ms" in caplog.text)
+        proxy.delay = 0
+    assert call.result()
