@@ -275,8 +275,8 @@ impl World {
             asleep_until,
         });
         let session = shared.then(|| self.new_session(index));
-        for number in 0..workers {
-            self.add_worker(index, number, session);
+        for _ in 0..workers {
+            self.add_worker(index, session);
         }
     }
 
@@ -462,6 +462,7 @@ impl World {
         let slot = &mut self.slots[session];
         slot.turns += 1;
         slot.session.turn();
+        self.record_attempts();
         self.carry_out_deeds();
         self.end_turn_of_leases(session);
         self.start_repairs();
