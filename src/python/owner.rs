@@ -17,6 +17,7 @@ use pyo3::types::PyDict;
 use pyo3::{PyTraverseError, PyVisit, intern};
 use rpds::RedBlackTreeMapSync;
 
+use crate::python::collector::is_collecting;
 use crate::runtime::lock;
 
 /// Python objects that must stay available while the interpreter shuts down.
@@ -78,8 +79,12 @@ impl Record {
         Ok(record.cast::<Self>().map(|record| record.get().clone()).unwrap_or_default())
     }
 
-    /// Makes this the record of the current context.
+    /// Makes this the record of the current context. A [finalizer](super::collector) cannot, so it leaves an ended
+    /// lease to the next [sweep](Self::sweep).
     fn store(self, py: Python<'_>) -> PyResult<()> {
+        if is_collecting() {
+            return Ok(());
+        }
         globals(py)?.record.call_method1(py, intern!(py, "set"), (self,)).map(drop)
     }
 

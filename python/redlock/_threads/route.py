@@ -1,6 +1,7 @@
 """Runs operations in the calling thread."""
 
 import contextlib
+import contextvars
 from collections.abc import Callable
 from typing import Any
 
@@ -9,7 +10,7 @@ from redlock._core.exceptions import MultipleRedlockException
 from redlock._core.queries import Query, R
 from redlock._core.registry import start_thread
 from redlock._core.route import BaseRoute
-from redlock._redlock import Operation, Outcome
+from redlock._redlock import Operation, Outcome, is_collecting
 
 
 class Route(BaseRoute):
@@ -25,10 +26,17 @@ class Route(BaseRoute):
         is_reported: bool = True,
     ) -> Outcome:
         """Run an operation, wrapped in the hooks. Never leaks a lock, even on an exception or a timeout."""
+        if is_collecting():  # hooks and custom clients may write context variables, which a finalizer must not
+            return contextvars.copy_context().run(self._run, operation, before_wait, is_reported=is_reported)
+        return self._run(operation, before_wait, is_reported=is_reported)
+
+    def _run(
+        self, operation: Operation, before_wait: Callable[[BaseRoute, Operation], None] | None, *, is_reported: bool
+    ) -> Outcome:
         try:
             if self.hooks and is_reported:
                 with self.reported(operation):
-                    self.run(operation, before_wait=before_wait, is_reported=False)
+                    self._run(operation, before_wait, is_reported=False)
             else:
                 while step := operation.next_step():
                     if before_wait and step.is_waiting:
