@@ -3,7 +3,7 @@
 //! Each context has a [`Record`] of the leases acquired there. A copy of the context, such as a child task's, inherits
 //! the record. The acquiring context drops a lease from the record when the last hold ends. If a `with` block loses its
 //! lease, a copy keeps that entry for as long as the mutex exists, so code that outlives the block never sees a later
-//! lease.
+//! lease. The same goes for a lease that was [given up](super::hold), whose entry also stays in the acquiring context.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -117,15 +117,20 @@ impl Record {
         }
     }
 
-    /// Returns whether an entry is for a held lease, or for the first of consecutive lost blocks of a live mutex.
+    /// Returns whether an entry is for a held lease, or for the first of consecutive losses of a live mutex.
     fn needs(&self, key @ (topic, _): Key, owner: &Owner) -> bool {
         if owner.is_held.load(Relaxed) {
             return true;
         }
+        if !matches!(topic, Topic::Slot(_)) || owner.slot.strong_count() == 0 {
+            return false;
+        }
+        let previous = self.entries.range((topic, 0)..key).next_back().map(|(_, previous)| previous.as_ref());
+        if previous.is_some_and(Owner::is_superseded) {
+            return false;
+        }
         let is_lost_block = |owner: &Owner| owner.may_be_lost() && !owner.is_held.load(Relaxed);
-        let previous = self.entries.range((topic, 0)..key).next_back();
-        let is_first = !previous.is_some_and(|(_, previous)| is_lost_block(previous));
-        matches!(topic, Topic::Slot(_)) && owner.slot.strong_count() > 0 && is_lost_block(owner) && is_first
+        owner.is_superseded() || is_lost_block(owner) && !previous.is_some_and(is_lost_block)
     }
 }
 
@@ -180,6 +185,10 @@ pub(super) struct Owner {
     pub(super) is_held: AtomicBool,
     /// Set when a block exits, and cleared when the release finishes without showing a loss.
     pub(super) may_be_lost: AtomicBool,
+    /// Set while the owner's latest `owned()` call has not returned `True`. Such an owner may never call `release()`.
+    pub(super) may_skip_release: AtomicBool,
+    /// Set when a successor replaces this owner's unreleased lease. Never cleared.
+    is_superseded: AtomicBool,
 }
 
 impl Owner {
@@ -194,6 +203,8 @@ impl Owner {
             read_lock: OnceLock::new(),
             is_held: AtomicBool::new(true),
             may_be_lost: AtomicBool::new(false),
+            may_skip_release: AtomicBool::new(false),
+            is_superseded: AtomicBool::new(false),
         });
         Record::add(py, owner.topic(), &owner)?;
         Ok(owner)
@@ -211,6 +222,9 @@ impl Owner {
 
     /// Records that the last hold ended, and removes this owner from the record of the current context.
     pub(super) fn forget(&self, py: Python<'_>) -> PyResult<()> {
+        if self.is_superseded() {
+            return Ok(());
+        }
         self.is_held.store(false, Relaxed);
         let mut record = Record::current(py)?;
         let mut has_changed = record.entries.remove_mut(&(self.topic(), self.number));
@@ -218,6 +232,16 @@ impl Owner {
             has_changed |= record.entries.remove_mut(&(Topic::ReadLock(lock_id), self.number));
         }
         if has_changed { record.store(py) } else { Ok(()) }
+    }
+
+    /// Records that a successor has replaced this owner's unreleased lease. The records keep their entries.
+    pub(super) fn supersede(&self) {
+        self.is_superseded.store(true, Relaxed);
+        self.is_held.store(false, Relaxed);
+    }
+
+    pub(super) fn is_superseded(&self) -> bool {
+        self.is_superseded.load(Relaxed)
     }
 
     pub(super) fn may_be_lost(&self) -> bool {
