@@ -1,12 +1,13 @@
 //! The steady-state scenario: clients loop on one lock, first without a fault and then with one.
 //!
 //! The other scenarios check each call. This one checks what only shows over many calls, with three rules that compare
-//! the two runs of a seed: no client starves, throughput holds up, and the cost per acquisition stays bounded.
+//! the two runs of a seed: no client starves, throughput holds up, and the cost per acquisition stays bounded. In
+//! addition, the first client holds a lease on another lock, which must survive the fault.
 
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -14,10 +15,12 @@ use futures_util::future::{Either, select};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use redlock::engine::SessionContext;
 use redlock::engine::acquire::acquire;
 use redlock::engine::release::{Subject, release};
 use redlock::engine::request::{Request, Retry, Role, Target};
+use redlock::engine::shared_lease::{Listener, SharedLease};
+use redlock::engine::{SessionContext, renew};
+use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum::majority;
 use tokio::sync::oneshot;
 
@@ -29,6 +32,9 @@ use super::time::{MS, Nanos, SECOND, as_nanos};
 const FAULT: Range<Nanos> = SECOND..6 * SECOND;
 /// When a short fault ends.
 const SHORT_FAULT_END: Nanos = 1800 * MS;
+
+/// The TTL of the lease. It is shorter than the time for which a waiting call can defer a timeout.
+const LEASE_TTL: Ttl = Ttl { ms: 3000, drift_ms: 32 };
 
 /// A period of measurement, and its limits as multiples of the fault-free run.
 struct Window {
@@ -63,6 +69,10 @@ enum Fault {
     SlowMinority,
     FrozenMinority,
     DiskFullMinority,
+    /// The first client cannot reach one server. It is the only writer, and the other clients are readers.
+    Partition,
+    /// A short fault: all open connections are dropped silently, and new ones work.
+    DroppedConnections,
     /// Each client lists the servers in another order, for the whole run.
     ServerOrder,
     /// A short fault on all servers.
@@ -105,6 +115,8 @@ struct Counts {
     /// Indexed by client.
     acquisitions: Vec<u64>,
     commands: u64,
+    /// Whether the first client still had its lease at the end.
+    has_lease: bool,
 }
 
 impl Counts {
@@ -119,7 +131,7 @@ impl Counts {
 
 impl Scenario {
     /// This many consecutive seeds cover every combination of fault, lock and tracking.
-    pub const COMBINATIONS: u64 = 72;
+    pub const COMBINATIONS: u64 = 88;
 
     pub fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
@@ -135,8 +147,14 @@ impl Scenario {
             (Fault::SlowTurn, any),
             (Fault::OverloadWithTimeouts, any),
             (Fault::OverloadWithCancellations, any),
-        ][combination % 9];
-        let lock = [Lock::Mutex, Lock::FullSemaphore, Lock::LargeSemaphore, Lock::ReadWrite][combination % 4];
+            (Fault::Partition, 3),
+            (Fault::DroppedConnections, any),
+        ][combination % 11];
+        // Among exclusive waiters, a client that reaches fewer servers gets fewer turns. The guide states that limit.
+        let lock = match fault {
+            Fault::Partition => Lock::ReadWrite,
+            _ => [Lock::Mutex, Lock::FullSemaphore, Lock::LargeSemaphore, Lock::ReadWrite][combination % 4],
+        };
         // Where many calls run at once, a long round trip keeps their number, and so the cost of a run, small.
         let is_crowded = lock == Lock::LargeSemaphore || fault.is_overload();
         let round_trip = if is_crowded { 40 * MS } else { log_uniform(&mut random, 2 * MS, 20 * MS) };
@@ -146,7 +164,7 @@ impl Scenario {
             _ => (random.random_range(4..=6), random.random_range(1..=2)),
         };
         let (victim, block) = (random.random_range(0..servers), log_uniform(&mut random, 3 * MS, 20 * MS));
-        let has_tracking = combination < 36;
+        let has_tracking = combination < 44;
         Self { seed, fault, lock, has_tracking, servers, victim, clients, callers_per_client, round_trip, block }
     }
 
@@ -154,6 +172,9 @@ impl Scenario {
     pub fn violations(self) -> Vec<String> {
         let mut violations = Vec::new();
         for ((window, normal), faulty) in WINDOWS.iter().zip(self.run(None)).zip(self.run(Some(self.fault))) {
+            if !faulty.has_lease {
+                violations.push(format!("the lease is lost {}: {self:?}", window.name));
+            }
             let shares =
                 (0..self.clients).map(|client| faulty.acquisitions[client] as f64 / normal.acquisitions[client] as f64);
             let share = shares.fold(f64::INFINITY, f64::min);
@@ -176,7 +197,11 @@ impl Scenario {
         let mut clients = Vec::new();
         for index in 0..self.clients {
             let session = network.add_client(if fault == Some(Fault::ServerOrder) { index } else { 0 });
-            let client = Arc::new(Client { scenario: self, fault, index, acquisitions: 0.into() });
+            let client =
+                Arc::new(Client { scenario: self, fault, index, acquisitions: 0.into(), has_lease: false.into() });
+            if index == 0 {
+                session.spawn(|context| Arc::clone(&client).hold_lease(context));
+            }
             session.spawn(|context| Arc::clone(&client).run(Arc::new(context)));
             clients.push(client);
         }
@@ -184,7 +209,8 @@ impl Scenario {
             let mut count_until = |end| {
                 network.run_until(end);
                 let acquisitions = clients.iter().map(|each| each.acquisitions.swap(0, Ordering::Relaxed)).collect();
-                Counts { acquisitions, commands: std::mem::take(&mut network.commands) }
+                let has_lease = clients[0].has_lease.load(Ordering::Relaxed);
+                Counts { acquisitions, commands: std::mem::take(&mut network.commands), has_lease }
             };
             count_until(window.time.start);
             count_until(window.time.end)
@@ -209,6 +235,10 @@ impl Scenario {
         victim.delay = if fault == Some(Fault::SlowMinority) { 100 * MS } else { self.round_trip / 2 };
         victim.frozen_until = if fault == Some(Fault::FrozenMinority) { FAULT.end } else { 0 };
         victim.is_disk_full = fault == Some(Fault::DiskFullMinority);
+        victim.unreachable_from = (fault == Some(Fault::Partition)).then_some(0);
+        if fault == Some(Fault::DroppedConnections) {
+            network.drop_connections();
+        }
     }
 
     const fn permits(self) -> usize {
@@ -226,9 +256,44 @@ struct Client {
     fault: Option<Fault>,
     index: usize,
     acquisitions: AtomicU64,
+    has_lease: AtomicBool,
+}
+
+impl Listener for Client {
+    fn asked(&self, _: bool, _: Duration) {}
+
+    fn lost(&self, _: Reason) {
+        self.has_lease.store(false, Ordering::Relaxed);
+    }
+
+    fn renew(&self, _: Ttl) {}
+
+    fn on_log_event(&self) {}
 }
 
 impl Client {
+    /// Acquires a lease on another lock, and renews it over the connections that the callers keep busy.
+    async fn hold_lease(self: Arc<Self>, context: SessionContext) {
+        let request = Request {
+            target: Target::All(vec![b"leased".to_vec()]),
+            ttl_ms: LEASE_TTL.ms,
+            drift_ms: LEASE_TTL.drift_ms,
+            ..self.request(Duration::MAX)
+        };
+        let (_cancel, canceled) = oneshot::channel();
+        let held = acquire(&context, &request, canceled.fuse()).await.unwrap();
+        self.has_lease.store(true, Ordering::Relaxed);
+        let lease = SharedLease::new(held.lock_state, request.quorum, Lease::new(LEASE_TTL, held.expires_at), self);
+        lease.renew(context.handle().now(), None);
+        renew::keep(&context, &lease).await;
+    }
+
+    fn role(&self) -> Role {
+        let is_writer =
+            if self.scenario.fault == Fault::Partition { self.index == 0 } else { self.index.is_multiple_of(2) };
+        if is_writer { Role::Writer } else { Role::Reader }
+    }
+
     /// Starts the callers that loop, and then the additional calls that the fault needs.
     async fn run(self: Arc<Self>, context: Arc<SessionContext>) {
         let Scenario { callers_per_client, round_trip, .. } = self.scenario;
@@ -293,7 +358,7 @@ impl Client {
         let target = match self.scenario.lock {
             Lock::Mutex => Target::All(names),
             Lock::FullSemaphore | Lock::LargeSemaphore => Target::Any(names),
-            Lock::ReadWrite => Target::Side(names.concat(), [Role::Writer, Role::Reader][self.index % 2]),
+            Lock::ReadWrite => Target::Side(names.concat(), self.role()),
         };
         Request {
             target,

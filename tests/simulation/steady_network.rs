@@ -1,4 +1,4 @@
-//! The network of the [steady-state scenario](super::steady): sessions and masters, with delays but no losses.
+//! The network of the [steady-state scenario](super::steady): sessions and masters, with delays and a few faults.
 //!
 //! `World` checks every event against the whole history, which is too slow for thousands of acquisitions per run.
 
@@ -27,6 +27,8 @@ pub struct Server {
     /// Commands wait until this time.
     pub frozen_until: Nanos,
     pub is_disk_full: bool,
+    /// The client whose connections to this server lose all messages.
+    pub unreachable_from: Option<usize>,
     /// The connections to notify when a key changes.
     tracked: BTreeMap<Vec<u8>, BTreeSet<usize>>,
 }
@@ -39,6 +41,8 @@ struct Connection {
     protocol: Protocol,
     /// Set by `CLIENT CACHING`, for the next command.
     tracks_next: bool,
+    /// Set once the connection loses all messages, without either side being notified.
+    is_dropped: bool,
     /// When the latest message in each [`Direction`] arrives.
     last_arrival: [Nanos; 2],
 }
@@ -72,7 +76,14 @@ impl Network {
         let server = |index| {
             let mut master = Master::new(index, Kind::Redis7, Clock::new(&time, 0, SECOND));
             master.tracks = tracks;
-            Server { master, delay, frozen_until: 0, is_disk_full: false, tracked: BTreeMap::new() }
+            Server {
+                master,
+                delay,
+                frozen_until: 0,
+                is_disk_full: false,
+                unreachable_from: None,
+                tracked: BTreeMap::new(),
+            }
         };
         let (servers, random) = ((0..servers).map(server).collect(), StdRng::seed_from_u64(seed));
         let (clients, commands, actions, connections, messages, sent, timers) = Default::default();
@@ -101,6 +112,13 @@ impl Network {
         self.timers.push(0);
         self.clients.push(Session::new(&masters, Arc::default(), Arc::default(), Arc::new(host)));
         self.clients.last().unwrap()
+    }
+
+    /// Silently drops the open connections, as a load balancer may. New connections work.
+    pub fn drop_connections(&mut self) {
+        for connection in &mut self.connections {
+            connection.is_dropped = true;
+        }
     }
 
     /// Delivers messages and fires timers, in order, until the time is `end`.
@@ -138,6 +156,7 @@ impl Network {
                         requests,
                         protocol,
                         tracks_next,
+                        is_dropped: false,
                         last_arrival,
                     });
                     self.send(self.connections.len() - 1, Direction::ToClient, Vec::new());
@@ -150,7 +169,11 @@ impl Network {
 
     fn send(&mut self, id: usize, direction: Direction, bytes: Vec<u8>) {
         let connection = &mut self.connections[id];
-        let Server { delay, frozen_until, .. } = self.servers[connection.server];
+        let Server { delay, frozen_until, unreachable_from, .. } = self.servers[connection.server];
+        connection.is_dropped |= unreachable_from == Some(connection.client);
+        if connection.is_dropped {
+            return;
+        }
         let at = self.time.load(Ordering::Relaxed).max(frozen_until) + delay + self.random.random_range(0..=delay / 10);
         let last = &mut connection.last_arrival[direction as usize];
         *last = at.max(*last);
