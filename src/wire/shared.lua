@@ -31,9 +31,14 @@ elseif is_taken then
     return action ~= 'join' and found
 end
 
--- The lock expires at the latest deadline, so that deadline minus the lock's TTL is the current time.
-if not found then call('del', readers) end
 local top = call('zrange', readers, -2, -1, 'withscores')
+-- Delete only if there are stale readers: after any DEL, a server that is out of memory would let the script write.
+if not found and #top > 0 then
+    call('del', readers)
+    top = {}
+end
+
+-- The lock expires at the latest deadline, so that deadline minus the lock's TTL is the current time.
 local before = tonumber(top[#top])
 local now = before and before - call('pttl', lock) or 0
 local deadline = tonumber(call('zscore', readers, key)) or 0

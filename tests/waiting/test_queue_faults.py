@@ -235,3 +235,44 @@ def test_slow_turn_does_not_slow_following_turns(interface, masters, query):
             shares(0.2)
             normal += sum(shares(0.3))
     assert after_slow_turn > 0.6 * normal
+
+
+@both_apis
+@pytest.mark.timing
+def test_readers_do_not_starve_writer_that_misses_one_server(interface, servers, through):
+    unreachable = through(servers[2])
+    unreachable.refuse()
+    writer = process(interface, [*servers[:2], unreachable], "writer").rwlock("r").write
+    readers = [process(interface, servers, number).rwlock("r").read for number in range(3)]
+    with contextlib.ExitStack() as stack:
+        for number, reader in enumerate(readers):  # with different block lengths, the readers always overlap
+            reads = stack.enter_context(looping([reader], block=0.03 + 0.007 * number))
+        before = calls(servers[0], "eval", "evalsha")
+        for _ in range(15):
+            assert writer.acquire(timeout=0.5)
+            writer.release()
+            time.sleep(0.03)
+        assert calls(servers[0], "eval", "evalsha") - before < 15 * 80, "a refused reader must not spin"
+        assert reads(0.3) > [0]
+
+
+@pytest.mark.every_kind
+@both_apis
+@pytest.mark.parametrize("lock", ["read", "fenced"])
+def test_full_server_is_logged_once_despite_refusals(interface, masters, caplog, lock):
+    caplog.set_level("INFO", "redlock")
+    (server,) = masters(1)
+    dlm = interface.redlock([f"{server.url}?socket_timeout=20"])
+    free, busy = (dlm.rwlock(name).read if lock == "read" else dlm.mutex(name, fencing=True) for name in ("free", "r"))
+    occupy([server])
+    server.admin.config_set("maxmemory", 1)
+    for _ in range(3):
+        with pytest.raises(QuorumUnavailable):
+            dlm.mutex("free").acquire(blocking=False)
+        assert not busy.acquire(blocking=False)
+        with pytest.raises(QuorumUnavailable):
+            free.acquire(blocking=False)
+    assert (caplog.text.count("cannot grant locks"), caplog.text.count("recovered")) == (1, 0)
+    server.admin.config_set("maxmemory", 0)
+    with free:
+        assert caplog.text.count("recovered") == 1
