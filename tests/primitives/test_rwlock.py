@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
 import pytest
+import redis
 
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core import reads
@@ -503,7 +504,29 @@ def test_read_nested_in_any_block_bypasses_writer(client, pool, block):
         pool.submit(within, read.acquire()).result()()
     else:
         (within(read) if block == "exit stack" else read(read_again)())()
-    assert not reads.is_open(read._manager._redlock_route().servers.scope, b"r")
+    assert not reads.is_open(b"r")
+
+
+@pytest.mark.parametrize("api", [Redlock, AsyncRedlock])
+def test_read_stays_nested_after_client_moves(masters, pool, api):
+    """redis-py changes a client's host when the server announces maintenance."""
+    (server,) = masters(1)
+    moving = redis.Redis(server.host, server.port)
+    read = api([moving]).rwlock("r", timeout=5).read
+
+    async def main():
+        async with contextlib.AsyncExitStack() as blocks:
+
+            async def enter():
+                return blocks.enter_context(read) if api is Redlock else await blocks.enter_async_context(read)
+
+            await enter()
+            writer = waiting_writer(pool, lambda: process([server]))
+            moving.connection_pool.connection_kwargs["host"] = "localhost"
+            await enter()
+        return writer
+
+    run(main()).result()
 
 
 def test_read_outside_block_waits_for_writer_and_warns(client, pool, caplog):
