@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import os
 import statistics
 import threading
@@ -219,3 +220,21 @@ def test_repeated_lifespan_reuses_connection(masters):
         asyncio.run(lifespan())
         assert server.info("total_connections_received") - before < 3
         wait_until(lambda: server.info("connected_clients") == 1)
+
+
+@pytest.mark.parametrize("api", [Redlock, AsyncRedlock])
+def test_closing_a_copy_leaves_original_connected(masters, through, api):
+    proxy = through(masters(1)[0])
+    dlm = api([proxy.url])
+
+    async def main():
+        for name in range(5):
+            if api is Redlock:
+                assert dlm.lock(name, TTL)
+                copy.copy(dlm).close()
+            else:
+                assert await dlm.lock(name, TTL)
+                await copy.copy(dlm).aclose()
+
+    asyncio.run(main())
+    assert len(proxy.links) <= 2  # on a busy machine, an idle connection may get a replacement
