@@ -138,7 +138,8 @@ def test_force_unlock_does_not_delete_other_data(servers, run):
     assert (code, out) == (1, "")
     assert re.fullmatch(r"error: 'orders' does not look like a lock .* string that never expires.* DEL .orders.\n", err)
     assert [server.get("orders") for server in servers] == [b"data"] * 3
-    assert "held by another program (a string), never expires" in run(*urls(servers), "status", "orders")[1]
+    holder = "another program (the key contains a Redis string that this library did not write)"
+    assert f"held by {holder}, never expires" in run(*urls(servers), "status", "orders")[1]
 
 
 @pytest.mark.parametrize("subcommand", ["list", "status"])

@@ -57,3 +57,10 @@ def test_force_unlock_exits_3_in_outage(masters, run):
     code, out, err = run(*urls([server]), "unlock", "--force", "r")
     assert (code, out) == (3, "")
     assert f"{server.host}:{server.port}" in err
+
+
+@pytest.mark.parametrize("words, message", [([], "requires the KEY"), (["key", "--force"], "not both")])
+def test_usage_error_says_what_is_wrong(run, words, message):
+    code, _, err = run("--redis=redis://h", "unlock", "r", *words)
+    assert code == 2
+    assert message in err

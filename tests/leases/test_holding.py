@@ -96,7 +96,7 @@ def test_release_after_expiry_raises_and_warns(servers, dlm, caplog):
         occupy(servers)
     assert lease.lost
     assert lease.lost.reason == "expired"
-    assert "is lost" in caplog.text
+    assert "lock 'r' is lost: the lease expired or the key is gone" in caplog.text
     assert held(servers) == [b"another"] * 3
 
 

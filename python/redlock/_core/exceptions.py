@@ -119,7 +119,7 @@ class MultipleRedlockException(RedlockError):
 # -- building exceptions from votes ------------------------------------------------------------------------------------
 
 
-_LOSSES: dict[Reason, str] = {
+LOSS_CAUSES: dict[Reason, str] = {
     "expired": "the lease expired or the key is gone",
     "taken over": "another client holds it",
     "unavailable": "Redis did not confirm the renewal in time",
@@ -139,7 +139,9 @@ def shown(name: Any, prefix: Encodable) -> str:
 
 def loss(name: Any, prefix: Encodable, reason: Reason, details: str) -> LockLost:
     """Build the exception for a lease that is lost or released."""
-    return LockLost(f"lock {shown(name, prefix)} is not held: {_LOSSES[reason]} ({details})", name=name, reason=reason)
+    return LockLost(
+        f"lock {shown(name, prefix)} is not held: {LOSS_CAUSES[reason]} ({details})", name=name, reason=reason
+    )
 
 
 def refusal_reason(outcome: Outcome) -> NotObtained:

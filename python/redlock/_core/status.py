@@ -66,7 +66,8 @@ class Holder(NamedTuple):
     def __str__(self) -> str:
         """Return the owner, host and process ID, or a description of the key if those are unknown."""
         if self.state == "foreign":
-            return f"another program (a {self.type or 'key of another type'})"
+            content = f"a Redis {self.type}" if self.type else "data"
+            return f"another program (the key contains {content} that this library did not write)"
         if self.state == "unverified":
             return f"lock() or other data (unverified, {self.digest})"
         if self.host is None:
