@@ -1,7 +1,7 @@
 //! The state of one acquisition, and a single attempt: usually one round, and a few more after collisions.
 //!
 //! A call never waits out an outage silently. A warning is logged, once per outage, when a round fails for lack of a
-//! quorum or a quorum has been unresponsive for 700 ms.
+//! quorum or a quorum has been unresponsive for `SILENCE_WARNING`.
 //!
 //! If authentication or certificate verification fails on so many masters that no quorum remains, a mutex raises
 //! immediately. `lock()` instead returns `False` with redlock-py's timing, because programs call it in loops with no

@@ -62,9 +62,9 @@ pub struct Endpoint {
     pub client_name: Option<String>,
     /// Whether to use RESP2 only. Otherwise RESP3 is tried first.
     pub resp2: bool,
-    /// The timeout for a single reply. Defaults to 500 ms.
+    /// The timeout for a single reply. Defaults to `DEFAULT_TIMEOUT`.
     pub socket_timeout: Option<Duration>,
-    /// The timeout for opening a connection, including the handshake. Defaults to 5 s.
+    /// The timeout for opening a connection, including the handshake. Defaults to `DEFAULT_CONNECT_TIMEOUT`.
     pub connect_timeout: Option<Duration>,
     /// The TCP keepalive settings.
     pub keepalive: Keepalive,

@@ -13,13 +13,14 @@ use redlock::engine::shared_lease::SharedLease;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::lock_state::LockState;
 use redlock::quorum;
+use redlock::timing::DEFAULT_TIMEOUT;
 use redlock::wire::script::Extension as Said;
 use tokio::sync::oneshot;
 
 use super::leases::drift_ms;
 use super::oracle::{Rule, is_foreign};
 use super::plan::{Sharing, log_uniform};
-use super::time::{MS, Nanos, SECOND};
+use super::time::{MS, Nanos, SECOND, as_nanos};
 use super::worker::Activity;
 use super::world::{Event, World};
 
@@ -276,7 +277,7 @@ impl World {
     fn end_extension(&mut self, extension: &Extension, ended: Ended) {
         self.give_session(extension.worker, extension.session);
         let client = self.workers[extension.worker].client;
-        let mut bound = (extension.ttl.ms * MS / 2).min(500 * MS) + self.release_bound();
+        let mut bound = (extension.ttl.ms * MS / 2).min(as_nanos(DEFAULT_TIMEOUT)) + self.release_bound();
         if matches!(ended, Ended::Lease(_)) {
             // The extension may have to wait for a renewal.
             bound += extension.blocked + self.lease_bound() + self.late_in_all(client) - extension.late_before;

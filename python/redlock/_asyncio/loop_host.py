@@ -11,11 +11,11 @@ from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from redlock._asyncio.watching_thread import WatchingThread
 from redlock._clients.delegate import Delegate
-from redlock._redlock import ClientCall, Engine, LoopSession, Operation, close_unused, now
+from redlock._redlock import RELEASE_TIMEOUT, ClientCall, Engine, LoopSession, Operation, close_unused, now
 
 # Seconds that a canceled caller waits for its lock to be released. The release takes one round trip, and the engine
 # gives up on unresponsive servers sooner than this.
-GRACE = 1.0
+GRACE = RELEASE_TIMEOUT + 0.1
 # The longest time between engine turns while a timer is pending, in seconds. The loop's clock stops during system
 # suspend, so the engine must recheck its own.
 MAX_WAIT = 0.5
