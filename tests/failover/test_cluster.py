@@ -16,7 +16,7 @@ from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
 from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_native, manager, nothing_left, patient, take
 from support.loops import run
 from support.scripted import NIL, OK, Act, Late
-from support.servers import wait_until
+from support.servers import queue_key, wait_until
 from support.topology import SERVICE, Cluster
 
 pytestmark = pytest.mark.once
@@ -155,6 +155,30 @@ def test_name_with_stray_braces_has_queue(cluster, name, caplog):
     waiter.result().release()
     nothing_left(cluster.nodes)
     assert "unavailable" not in caplog.text
+
+
+@pytest.mark.every_kind
+def test_waiter_does_not_duplicate_its_key_during_migration(cluster):
+    """If a key exists on both nodes, MIGRATE fails with BUSYKEY, and the operator's resharding stops halfway."""
+    target, source, _ = cluster.nodes
+    name = cluster.key_at(source)
+    dlm = manager([patient(source)])
+
+    def refreshes():
+        return target.admin.info("commandstats").get("cmdstat_zrank", {"calls": 0})["calls"]
+
+    with ThreadPoolExecutor() as pool, dlm.mutex(name):
+        waiter = pool.submit(take, dlm, name)
+        wait_until(lambda: len(source.keys()) == 3, what="the lock, its queue and a wake-up key")
+        before = refreshes()
+        cluster.begin_migration(name, target)
+        try:
+            source.admin.migrate(target.host, target.port, queue_key(name), 0, 5000)
+            wait_until(lambda: refreshes() > before)
+            assert source.keys() & target.keys() == set()
+        finally:
+            cluster.migrate(name, target)
+    waiter.result().release()
 
 
 # -- restart_guard -----------------------------------------------------------------------------------------------------
