@@ -179,8 +179,8 @@ pub(super) struct Owner {
     number: u64,
     /// Identifies the slot of the mutex or semaphore. The address is not reused while this reference exists.
     slot: Weak<()>,
-    /// The ID of the read lock. Set when a block on a read lease begins.
-    read_lock: OnceLock<isize>,
+    /// The IDs of the read lock. Set when a block on a read lease begins.
+    read_lock: OnceLock<Vec<isize>>,
     /// Cleared when the last hold ends, or the lease is garbage-collected.
     pub(super) is_held: AtomicBool,
     /// Set when a block exits, and cleared when the release finishes without showing a loss.
@@ -210,10 +210,12 @@ impl Owner {
         Ok(owner)
     }
 
-    /// Records that the current context has opened a block on the read lock `lock_id`.
-    pub(super) fn record_read_block(self: &Arc<Self>, py: Python<'_>, lock_id: isize) -> PyResult<()> {
-        _ = self.read_lock.set(lock_id);
-        Record::add(py, Topic::ReadLock(lock_id), self)
+    /// Records that the current context has opened a block on the read lock with these IDs.
+    pub(super) fn record_read_block(self: &Arc<Self>, py: Python<'_>, lock_ids: Vec<isize>) -> PyResult<()> {
+        for &lock_id in self.read_lock.get_or_init(|| lock_ids) {
+            Record::add(py, Topic::ReadLock(lock_id), self)?;
+        }
+        Ok(())
     }
 
     fn topic(&self) -> Topic {
@@ -228,7 +230,7 @@ impl Owner {
         self.is_held.store(false, Relaxed);
         let mut record = Record::current(py)?;
         let mut has_changed = record.entries.remove_mut(&(self.topic(), self.number));
-        if let Some(&lock_id) = self.read_lock.get() {
+        for &lock_id in self.read_lock.get().into_iter().flatten() {
             has_changed |= record.entries.remove_mut(&(Topic::ReadLock(lock_id), self.number));
         }
         if has_changed { record.store(py) } else { Ok(()) }

@@ -512,18 +512,20 @@ def test_read_stays_nested_after_client_moves(masters, pool, api):
     """redis-py changes a client's host when the server announces maintenance."""
     (server,) = masters(1)
     moving = redis.Redis(server.host, server.port)
-    read = api([moving]).rwlock("r", timeout=5).read
+    dlm = api([moving])
 
     async def main():
         async with contextlib.AsyncExitStack() as blocks:
 
-            async def enter():
+            async def enter(dlm):
+                read = dlm.rwlock("r", timeout=5).read
                 return blocks.enter_context(read) if api is Redlock else await blocks.enter_async_context(read)
 
-            await enter()
+            await enter(dlm)
             writer = waiting_writer(pool, lambda: process([server]))
             moving.connection_pool.connection_kwargs["host"] = "localhost"
-            await enter()
+            await enter(dlm)
+            await enter(api([moving]))
         return writer
 
     run(main()).result()

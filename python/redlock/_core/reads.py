@@ -6,6 +6,7 @@ stored in the context's record, so child tasks and other copies of the context c
 
 import os
 
+from redlock._core.route import BaseRoute
 from redlock._redlock import LeaseState, is_in_read_block
 
 
@@ -14,9 +15,20 @@ def is_open(scope: object, name: bytes) -> bool:
     return is_in_read_block(_lock_id(scope, name))
 
 
-def add(scope: object, lease: LeaseState) -> None:
+def is_nested(route: BaseRoute, name: bytes) -> bool:
+    """Return whether the caller is in a read block on the Redis key ``name``, on the servers of ``route``."""
+    return any(is_open(scope, name) for scope in _scopes(route))
+
+
+def add(route: BaseRoute, lease: LeaseState) -> None:
     """Record the start of a read block in the current context."""
-    lease.record_read_block(_lock_id(scope, lease.names[0]))
+    lease.record_read_block([_lock_id(scope, lease.names[0]) for scope in _scopes(route)])
+
+
+def _scopes(route: BaseRoute) -> list[object]:
+    """Identify the servers by their addresses, and by the clients, whose host redis-py may change during a block."""
+    clients = tuple(map(id, route.state.items))
+    return [route.servers.scope, clients]
 
 
 def _lock_id(scope: object, name: bytes) -> int:

@@ -12,7 +12,6 @@ from typing import Any
 
 from redlock._clients.servers import Servers
 from redlock._core.checks import NO_GUARDS, Guards
-from redlock._core.registry import Registry
 from redlock._core.types import Encodable, Item, as_text
 from redlock._redlock import Counters, Operation, Outcome, is_unchanged
 
@@ -69,9 +68,6 @@ class ManagerState:
     def reconnect(self, clients: Collection[Any], async_items: Sequence[Item] = ()) -> Servers:
         """Rebuild the servers after the clients or their settings changed. Existing leases keep the old servers."""
         new = Servers.of_clients(clients, self.counters, self.guards, async_items)
-        if self.servers and Registry.current().held(self.counters):
-            # redis-py changes a client's host for maintenance. A nested call must still recognize the open leases.
-            new.scope = self.servers.scope
         replaced, self.servers, self.is_closed = self.servers, new, False
         if replaced:
             replaced.engine.close()
