@@ -8,20 +8,43 @@ use std::cell::Cell;
 
 use pyo3::prelude::*;
 
-thread_local! {
-    static IS_COLLECTING: Cell<bool> = const { Cell::new(false) };
+/// Whether the current thread is running a collection.
+#[derive(Clone, Copy)]
+enum Collection {
+    Idle,
+    /// No finalizer has called this library yet.
+    Started,
+    /// Finalizers run in the greenlet with this address, if any. Other greenlets run while one of them waits for Redis.
+    InGreenlet(Option<usize>),
 }
 
-/// Returns whether the garbage collector is running in the current thread.
+thread_local! {
+    static COLLECTION: Cell<Collection> = const { Cell::new(Collection::Idle) };
+}
+
+/// Returns whether the garbage collector is running the caller.
 #[pyfunction]
-pub(super) fn is_collecting() -> bool {
-    IS_COLLECTING.get()
+pub(super) fn is_collecting(py: Python<'_>) -> bool {
+    match COLLECTION.get() {
+        Collection::Idle => false,
+        Collection::Started => {
+            COLLECTION.set(Collection::InGreenlet(current_greenlet(py).ok()));
+            true
+        }
+        Collection::InGreenlet(collector) => collector == current_greenlet(py).ok(),
+    }
+}
+
+/// Returns the address of the current greenlet. Fails unless the program has imported `greenlet`.
+fn current_greenlet(py: Python<'_>) -> PyResult<usize> {
+    let module = py.import("sys")?.getattr("modules")?.get_item("greenlet")?;
+    Ok(module.call_method0("getcurrent")?.as_ptr().addr())
 }
 
 /// The entry in `gc.callbacks`. It is native, because a Python function there could swallow a `KeyboardInterrupt`.
 #[pyfunction]
 fn record_phase(phase: &str, _info: &Bound<'_, PyAny>) {
-    IS_COLLECTING.set(phase == "start");
+    COLLECTION.set(if phase == "start" { Collection::Started } else { Collection::Idle });
 }
 
 /// Subscribes to the start and the end of each collection.

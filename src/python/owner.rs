@@ -82,7 +82,7 @@ impl Record {
     /// Makes this the record of the current context. A [finalizer](super::collector) cannot, so it leaves an ended
     /// lease to the next [sweep](Self::sweep).
     fn store(self, py: Python<'_>) -> PyResult<()> {
-        if is_collecting() {
+        if is_collecting(py) {
             return Ok(());
         }
         globals(py)?.record.call_method1(py, intern!(py, "set"), (self,)).map(drop)

@@ -130,3 +130,31 @@ def test_collector_releases_without_crash_or_warning(masters, monkeypatch, manag
     monkeypatch.setenv("PYTHONMALLOC", "debug")  # makes a use after free crash reliably
     run(PROGRAM, f"{server.url}?socket_timeout=20", manager, abandon)
     nothing_left([server])
+
+
+def test_other_greenlets_do_not_count_as_finalizers(masters):
+    """Under gevent, a finalizer's release lets other greenlets run in the middle of the collection."""
+    pytest.importorskip("greenlet")
+    source = """
+    import gc, greenlet
+    dlm = Redlock(sys.argv[1:])
+    mutex = dlm.mutex("r", reentrant=True)
+
+    def steal():
+        try:
+            mutex.release()
+        except RuntimeError:
+            say("refused")
+
+    class Finalizer:
+        def __del__(self):
+            self.lease.release()
+            greenlet.greenlet(steal).switch()
+
+    mutex.acquire()
+    cycle = Finalizer()
+    cycle.lease, cycle.itself = take(dlm, "other"), cycle
+    del cycle
+    gc.collect()
+    """
+    assert run(source, masters(1)[0].url) == "refused\n"
