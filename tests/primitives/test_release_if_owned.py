@@ -110,3 +110,21 @@ def test_job_runs_again_after_owned_raised(server):
         asyncio.run(job(mutex, server.kill))
     server.start()
     asyncio.run(job(mutex))
+
+
+@pytest.mark.parametrize("how", ["in another thread", "through __exit__"])
+def test_indirect_late_release_does_not_free_successor(server, how):
+    mutex = manager([server]).mutex("r")
+    mutex.acquire()
+    server.admin.flushall()
+    assert not mutex.owned()
+    successor = contextvars.Context()
+    successor.run(mutex.acquire)
+    if how == "in another thread":
+        with ThreadPoolExecutor() as pool, pytest.raises(LockLost):
+            pool.submit(mutex.release).result()
+    else:
+        with pytest.raises(RuntimeError, match="this caller lost"):
+            mutex.__exit__(None, None, None)
+    assert successor.run(mutex.owned)
+    successor.run(mutex.release)
