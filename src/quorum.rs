@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use crate::clock::Instant;
-use crate::timing::{DEFAULT_TIMEOUT, STALL_TIMEOUT};
+use crate::timing::{REPLY_TIMEOUT, STALL_TIMEOUT};
 
 /// Returns the size of a strict majority of `masters`. Any two majorities share at least one master.
 #[must_use]
@@ -51,7 +51,7 @@ impl Deadlines {
         Self {
             start,
             ttl_ms,
-            answer_timeout: answer_timeout.max(DEFAULT_TIMEOUT),
+            answer_timeout: answer_timeout.max(REPLY_TIMEOUT),
             stall_timeout: stall_budget.min(STALL_TIMEOUT),
             end: start.after(Duration::from_millis(ttl_ms / 2)).min(limit),
         }

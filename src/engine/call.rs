@@ -21,7 +21,7 @@ use crate::engine::{Masters, give_up, permits};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
-use crate::timing::{DEFAULT_TIMEOUT, STALL_TIMEOUT};
+use crate::timing::{REPLY_TIMEOUT, STALL_TIMEOUT};
 use crate::wire::script::Grant;
 
 /// The maximum number of extra rounds after collisions in a non-blocking attempt, in addition to one per permit.
@@ -67,7 +67,7 @@ impl AttemptPlan {
             permit: None,
             first_master: None,
             waiting_since: Some(now),
-            limit: timeout_at.max(now.after(DEFAULT_TIMEOUT)),
+            limit: timeout_at.max(now.after(REPLY_TIMEOUT)),
         }
     }
 }

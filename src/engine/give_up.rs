@@ -7,7 +7,7 @@ use crate::engine::request::{Request, Vote, is_contended};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
-use crate::timing::DEFAULT_TIMEOUT;
+use crate::timing::REPLY_TIMEOUT;
 
 /// Warns, once, that the TTL leaves no validity, most likely because it was meant as seconds.
 pub(super) fn warn_of_unusable_ttl(masters: &Masters, request: &Request) {
@@ -50,7 +50,7 @@ fn failures<'a>(masters: &'a Masters, request: &Request, votes: &'a [Vote]) -> V
 /// Returns whether `error` shows a failing master. A round ends after half the TTL, so with a short TTL, even a
 /// healthy master can time out.
 fn is_fault_of_master(master: &Master, error: &Error, request: &Request) -> bool {
-    let is_round_short = Duration::from_millis(request.ttl_ms / 2) < DEFAULT_TIMEOUT;
+    let is_round_short = Duration::from_millis(request.ttl_ms / 2) < REPLY_TIMEOUT;
     if error.is_slow() && is_round_short {
         return master.failure().is_some();
     }

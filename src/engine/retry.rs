@@ -13,7 +13,7 @@ use rand::RngExt;
 use crate::engine::call::{AttemptResult, Call};
 use crate::engine::request::{Cancel, Held, Request, Vote};
 use crate::engine::{Masters, give_up};
-use crate::timing::{DEFAULT_TIMEOUT, MIN_RETRY_DELAY};
+use crate::timing::{MIN_RETRY_DELAY, REPLY_TIMEOUT};
 
 /// The first two attempts may each have to connect, so only a later one shows that the TTL is too short.
 const ATTEMPTS_BEFORE_WARNING: u64 = 3;
@@ -67,7 +67,7 @@ impl Call {
         if !self.was_split() {
             return Duration::ZERO;
         }
-        let two_rounds = (2 * self.round_duration).min(DEFAULT_TIMEOUT); // the process may have been paused in mid-round
+        let two_rounds = (2 * self.round_duration).min(REPLY_TIMEOUT); // the process may have been paused in mid-round
         let longest = next_delay.saturating_add(two_rounds);
         masters.handle().with_random(|random| random.random_range(Duration::ZERO..=longest))
     }

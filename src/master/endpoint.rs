@@ -11,7 +11,7 @@ use redis::{ProtocolVersion, RedisConnectionInfo};
 pub use crate::address::{Address, Keepalive};
 use crate::net::tls::TlsSettings;
 use crate::runtime::Handle;
-use crate::timing::DEFAULT_TIMEOUT;
+use crate::timing::REPLY_TIMEOUT;
 
 /// The connect timeout if the caller does not set one. Connecting may take longer than a round.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -62,7 +62,7 @@ pub struct Endpoint {
     pub client_name: Option<String>,
     /// Whether to use RESP2 only. Otherwise RESP3 is tried first.
     pub resp2: bool,
-    /// The timeout for a single reply. Defaults to `DEFAULT_TIMEOUT`.
+    /// The timeout for a single reply. Defaults to `REPLY_TIMEOUT`.
     pub socket_timeout: Option<Duration>,
     /// The timeout for opening a connection, including the handshake. Defaults to `DEFAULT_CONNECT_TIMEOUT`.
     pub connect_timeout: Option<Duration>,
@@ -163,7 +163,7 @@ impl Endpoint {
     /// Returns the timeout for the reply to one command.
     #[must_use]
     pub fn answer_timeout(&self) -> Duration {
-        self.socket_timeout.unwrap_or(DEFAULT_TIMEOUT)
+        self.socket_timeout.unwrap_or(REPLY_TIMEOUT)
     }
 
     /// Returns the timeout for opening a connection, from name resolution to the end of the handshake. A call that is
@@ -177,7 +177,7 @@ impl Endpoint {
     /// next command.
     #[must_use]
     pub fn connection_wait(&self) -> Duration {
-        self.connection_timeout().min(self.answer_timeout().max(DEFAULT_TIMEOUT))
+        self.connection_timeout().min(self.answer_timeout().max(REPLY_TIMEOUT))
     }
 
     /// Returns a copy for one connection, with the username and password from the credential provider, if there is one.
@@ -277,12 +277,12 @@ mod tests {
             let endpoint = Endpoint { socket_timeout, connect_timeout, ..at("redis") };
             (endpoint.answer_timeout(), endpoint.connection_timeout(), endpoint.connection_wait())
         };
-        assert_eq!(timeouts(None, None), (DEFAULT_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_TIMEOUT));
+        assert_eq!(timeouts(None, None), (REPLY_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, REPLY_TIMEOUT));
         assert_eq!(
             timeouts(short, short),
             (Duration::from_millis(100), Duration::from_millis(100), Duration::from_millis(100))
         );
-        assert_eq!(timeouts(short, long), (Duration::from_millis(100), Duration::from_secs(30), DEFAULT_TIMEOUT));
+        assert_eq!(timeouts(short, long), (Duration::from_millis(100), Duration::from_secs(30), REPLY_TIMEOUT));
         assert_eq!(timeouts(long, long), (Duration::from_secs(30), Duration::from_secs(30), Duration::from_secs(30)));
     }
 }

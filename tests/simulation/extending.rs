@@ -13,7 +13,7 @@ use redlock::engine::shared_lease::SharedLease;
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::lock_state::LockState;
 use redlock::quorum;
-use redlock::timing::DEFAULT_TIMEOUT;
+use redlock::timing::REPLY_TIMEOUT;
 use redlock::wire::script::Extension as Said;
 use tokio::sync::oneshot;
 
@@ -277,7 +277,7 @@ impl World {
     fn end_extension(&mut self, extension: &Extension, ended: Ended) {
         self.give_session(extension.worker, extension.session);
         let client = self.workers[extension.worker].client;
-        let mut bound = (extension.ttl.ms * MS / 2).min(as_nanos(DEFAULT_TIMEOUT)) + self.release_bound();
+        let mut bound = (extension.ttl.ms * MS / 2).min(as_nanos(REPLY_TIMEOUT)) + self.release_bound();
         if matches!(ended, Ended::Lease(_)) {
             // The extension may have to wait for a renewal.
             bound += extension.blocked + self.lease_bound() + self.late_in_all(client) - extension.late_before;

@@ -3,7 +3,7 @@
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use redlock::timing::{DEFAULT_TIMEOUT, STALL_TIMEOUT};
+use redlock::timing::{REPLY_TIMEOUT, STALL_TIMEOUT};
 
 use super::master::Kind;
 use super::time::{MS, Nanos, RATE_BOUND_PPM, SECOND, as_nanos};
@@ -154,7 +154,7 @@ pub struct Plan {
 impl Plan {
     /// The additional time a call may wait for unresponsive masters. A 500 ms `socket_timeout` stands for the default.
     pub fn stall_timeout(&self) -> Nanos {
-        if self.socket_timeout == as_nanos(DEFAULT_TIMEOUT) { as_nanos(STALL_TIMEOUT) } else { 0 }
+        if self.socket_timeout == as_nanos(REPLY_TIMEOUT) { as_nanos(STALL_TIMEOUT) } else { 0 }
     }
 
     /// The longest TTL that an extension requests, in milliseconds.
@@ -202,7 +202,7 @@ impl Plan {
             retry_delay: log_uniform(&mut random, 2, 200) * MS,
             timeout: None,
             socket_timeout: match log_uniform(&mut random, 20, 1000) {
-                250..700 => as_nanos(DEFAULT_TIMEOUT),
+                250..700 => as_nanos(REPLY_TIMEOUT),
                 other => other * MS,
             },
             rest: 1000,
@@ -284,7 +284,7 @@ impl Plan {
 
     /// Whether a new connection is ready well before the connect timeout.
     pub fn is_patient(&self) -> bool {
-        self.socket_timeout.min(as_nanos(DEFAULT_TIMEOUT)) > 16 * self.longest_delay()
+        self.socket_timeout.min(as_nanos(REPLY_TIMEOUT)) > 16 * self.longest_delay()
     }
 
     /// The longest delay of a packet that is not late.
@@ -307,7 +307,7 @@ impl Plan {
         (self.piece, self.room) = (usize::MAX, 1 << 16);
         (self.tries, self.retry_delay, self.timeout) = (30, 200 * MS, None);
         self.ttl_ms = self.ttl_ms.max(5000);
-        self.socket_timeout = as_nanos(DEFAULT_TIMEOUT);
+        self.socket_timeout = as_nanos(REPLY_TIMEOUT);
         self.faults.clear();
     }
 
