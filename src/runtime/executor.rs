@@ -7,8 +7,9 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{BoxFuture, Either, select};
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use pin_project_lite::pin_project;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -113,6 +114,18 @@ impl Handle {
         self.sleep_until(self.now().after(duration))
     }
 
+    /// Runs `work` until `deadline`. Resolves to the result, or to `None` if the deadline passes first.
+    ///
+    /// As in tokio, `work` is polled before the timer, so a result that is ready wins even after the deadline.
+    pub fn timeout_at<F: Future>(&self, deadline: Instant, work: F) -> Timeout<F> {
+        Timeout { work, timer: self.sleep_until(deadline) }
+    }
+
+    /// Like [`Self::timeout_at`], with a deadline of `duration` from now.
+    pub fn timeout<F: Future>(&self, duration: Duration, work: F) -> Timeout<F> {
+        self.timeout_at(self.now().after(duration), work)
+    }
+
     /// Returns the result of `work`, or `None` if `work` takes longer than `allowed`. Time during which the executor
     /// was not driven is excluded, because a handshake cannot make progress then.
     pub async fn within<T>(&self, allowed: Duration, work: impl Future<Output = T> + Unpin) -> Option<T> {
@@ -124,7 +137,7 @@ impl Handle {
             if self.now() >= deadline {
                 return None;
             }
-            if let Either::Left((result, _)) = select(&mut work, self.sleep_until(deadline)).await {
+            if let Some(result) = self.timeout_at(deadline, &mut work).await {
                 return Some(result);
             }
         }
@@ -392,8 +405,32 @@ impl Executor {
     }
 }
 
+pin_project! {
+    /// The future returned by [`Handle::timeout_at`]. An `async fn` would store `work` twice, and some are large.
+    #[must_use = "futures do nothing unless awaited"]
+    pub struct Timeout<F> {
+        #[pin]
+        work: F,
+        #[pin]
+        timer: Sleep,
+    }
+}
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = Option<F::Output>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        match this.work.poll(cx) {
+            Poll::Ready(result) => Poll::Ready(Some(result)),
+            Poll::Pending => this.timer.poll(cx).map(|()| None),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use futures_util::future::{Either, select};
     use super::*;
     use crate::runtime::tests::{executor, start};
     use futures_util::FutureExt;

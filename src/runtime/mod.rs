@@ -17,7 +17,7 @@ pub(crate) mod tests;
 pub use deferrals::{Deferral, Deferrals};
 pub use descriptor::Descriptor;
 pub use effects::{ByteStream, Effects, HostWaker, Stream};
-pub use executor::{Executor, Handle, Sleep, Wait};
+pub use executor::{Executor, Handle, Sleep, Timeout, Wait};
 pub(crate) use executor::{lock, on_heap};
 pub(crate) use race::race;
 pub(crate) use shared_task::SharedTask;
