@@ -36,7 +36,7 @@ pub const fn expires_at(start: Instant, ttl_ms: u64, drift_ms: u64) -> Instant {
 pub struct Deadlines {
     start: Instant,
     ttl_ms: u64,
-    answer_timeout: Duration,
+    reply_timeout: Duration,
     stall_timeout: Duration,
     end: Instant,
 }
@@ -44,14 +44,14 @@ pub struct Deadlines {
 impl Deadlines {
     /// Computes the deadlines of a round that begins at `start` and must finish by `limit`.
     ///
-    /// `answer_timeout` is the longest reply timeout of any master. `stall_budget` is how much longer the call may wait
+    /// `reply_timeout` is the longest reply timeout of any master. `stall_budget` is how much longer the call may wait
     /// for unresponsive masters.
     #[must_use]
-    pub fn new(start: Instant, ttl_ms: u64, answer_timeout: Duration, stall_budget: Duration, limit: Instant) -> Self {
+    pub fn new(start: Instant, ttl_ms: u64, reply_timeout: Duration, stall_budget: Duration, limit: Instant) -> Self {
         Self {
             start,
             ttl_ms,
-            answer_timeout: answer_timeout.max(REPLY_TIMEOUT),
+            reply_timeout: reply_timeout.max(REPLY_TIMEOUT),
             stall_timeout: stall_budget.min(STALL_TIMEOUT),
             end: start.after(Duration::from_millis(ttl_ms / 2)).min(limit),
         }
@@ -70,7 +70,7 @@ impl Deadlines {
     /// cover one round trip but not two.
     #[must_use]
     pub fn answers(&self, asked_at: Instant) -> Instant {
-        asked_at.after(self.answer_timeout).min(self.end)
+        asked_at.after(self.reply_timeout).min(self.end)
     }
 
     /// Returns the deadline for unresponsive masters, which applies as long as no other master has voted against.
@@ -183,8 +183,8 @@ mod tests {
     #[test]
     fn deadlines_are_capped_by_half_ttl_and_limit() {
         let start = Instant::default();
-        let deadlines = |ttl_ms, answer_timeout, stall_budget, limit| {
-            let all = Deadlines::new(start, ttl_ms, ms(answer_timeout), ms(stall_budget), start.after(ms(limit)));
+        let deadlines = |ttl_ms, reply_timeout, stall_budget, limit| {
+            let all = Deadlines::new(start, ttl_ms, ms(reply_timeout), ms(stall_budget), start.after(ms(limit)));
             let each = [all.first_master(), all.answers(start), all.answers(start.after(ms(100))), all.silence()];
             each.map(|at| at.since(start).as_millis())
         };

@@ -16,9 +16,9 @@ use crate::runtime::Sleep;
 pub(super) struct Fanout<T> {
     /// Each master's reply. Starts as [`Error::NotSent`], becomes [`Error::NotAwaited`] when the request is started,
     /// and is overwritten when the reply is collected.
-    pub(super) answers: Vec<Result<T, Error>>,
+    pub(super) replies: Vec<Result<T, Error>>,
     /// The outstanding requests. Each resolves to a master's index and reply.
-    pub(super) rest: FuturesUnordered<BoxFuture<'static, (usize, Result<T, Error>)>>,
+    pub(super) outstanding: FuturesUnordered<BoxFuture<'static, (usize, Result<T, Error>)>>,
     /// Whether the verdict still waits for each master. Cleared when the master's reply is collected.
     open: Vec<bool>,
     pub(super) quorum: usize,
@@ -29,23 +29,23 @@ impl<T> Fanout<T> {
     /// Creates a fanout with no requests started yet. The verdict waits for the `awaited` masters, and needs `quorum`
     /// replies that satisfy `agrees`.
     pub(super) fn new(quorum: usize, awaited: Vec<bool>, agrees: fn(&T) -> bool) -> Self {
-        let answers = awaited.iter().map(|_| Err(Error::NotSent)).collect();
-        Self { answers, rest: FuturesUnordered::new(), open: awaited, quorum, agrees }
+        let replies = awaited.iter().map(|_| Err(Error::NotSent)).collect();
+        Self { replies, outstanding: FuturesUnordered::new(), open: awaited, quorum, agrees }
     }
 
     /// Adds the request to the master at `index`. The future makes progress while replies are being collected.
-    pub(super) fn ask(&mut self, index: usize, answer: impl Future<Output = Result<T, Error>> + Send + 'static) {
-        self.answers[index] = Err(Error::NotAwaited);
-        self.rest.push(answer.map(move |answer| (index, answer)).boxed());
+    pub(super) fn push(&mut self, index: usize, reply: impl Future<Output = Result<T, Error>> + Send + 'static) {
+        self.replies[index] = Err(Error::NotAwaited);
+        self.outstanding.push(reply.map(move |reply| (index, reply)).boxed());
     }
 
     /// Collects replies until `is_enough` returns `true` or no request is outstanding.
-    pub(super) async fn take_until(&mut self, is_enough: impl Fn(&Self) -> bool) {
+    pub(super) async fn collect_until(&mut self, is_enough: impl Fn(&Self) -> bool) {
         poll_fn(|cx| {
             while !is_enough(self) {
-                match self.rest.poll_next_unpin(cx) {
-                    Poll::Ready(Some((index, answer))) => {
-                        self.answers[index] = answer;
+                match self.outstanding.poll_next_unpin(cx) {
+                    Poll::Ready(Some((index, reply))) => {
+                        self.replies[index] = reply;
                         self.open[index] = false;
                     }
                     Poll::Ready(None) => break,
@@ -60,19 +60,19 @@ impl<T> Fanout<T> {
 
     /// Collects replies until the verdict is decided or no request is outstanding, and returns the verdict.
     pub(super) async fn decide(&mut self) -> Verdict {
-        self.take_until(|answers| answers.verdict() != Verdict::Open).await;
+        self.collect_until(|fanout| fanout.verdict() != Verdict::Open).await;
         self.verdict()
     }
 
     /// Collects the replies to all outstanding requests.
-    pub(super) async fn take_all(&mut self) {
-        self.take_until(|_| false).await;
+    pub(super) async fn collect_all(&mut self) {
+        self.collect_until(|_| false).await;
     }
 
     /// Collects replies until the verdict no longer waits for any of `masters`, or until `timeout` elapses.
-    pub(super) async fn take_from(&mut self, masters: &[usize], timeout: Sleep) {
-        let answered = self.take_until(|fanout| !masters.iter().any(|&index| fanout.awaits(index)));
-        select(pin!(answered), timeout).await;
+    pub(super) async fn collect_from(&mut self, masters: &[usize], timeout: Sleep) {
+        let replied = self.collect_until(|fanout| !masters.iter().any(|&index| fanout.awaits(index)));
+        select(pin!(replied), timeout).await;
     }
 
     /// Returns whether the verdict still waits for the master at `index`.
@@ -87,12 +87,12 @@ impl<T> Fanout<T> {
 
     /// Returns whether the verdict is open only because replies are missing, with no master having disagreed.
     pub(super) fn is_stalled(&self) -> bool {
-        self.verdict() == Verdict::Open && self.answers.iter().flatten().all(self.agrees)
+        self.verdict() == Verdict::Open && self.replies.iter().flatten().all(self.agrees)
     }
 
     /// Returns the verdict based on the replies so far.
     pub(super) fn verdict(&self) -> Verdict {
-        let agreed = self.answers.iter().flatten().filter(|answer| (self.agrees)(answer)).count();
+        let agreed = self.replies.iter().flatten().filter(|reply| (self.agrees)(reply)).count();
         quorum::verdict(agreed, self.open(), self.quorum)
     }
 }

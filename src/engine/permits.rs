@@ -50,16 +50,16 @@ async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried:
     let (first, suspects): (Vec<_>, Vec<_>) =
         (0..masters.len()).partition(|&index| asks_suspects || masters[index].is_healthy());
     for index in first {
-        fanout.ask(index, read(index));
+        fanout.push(index, read(index));
     }
     // A healthy master may have just failed, and the suspect masters may have recovered.
     if !suspects.is_empty() && masters.handle().within(HEDGE_DELAY, pin!(fanout.decide())).await.is_none() {
         for index in suspects {
-            fanout.ask(index, read(index));
+            fanout.push(index, read(index));
         }
     }
     fanout.decide().await;
-    let refusals = |place: usize| fanout.answers.iter().flatten().filter(|held| held[place]).count();
+    let refusals = |place: usize| fanout.replies.iter().flatten().filter(|held| held[place]).count();
     let all = permits.iter().enumerate().map(|(place, &permit)| (permit, refusals(place)));
     let open = all.filter(|&(_, refusals)| quorum::is_possible(masters.len(), refusals, request.quorum));
     open.min_by_key(|(permit, refusals)| (tried.contains(permit), *refusals)).map(|(permit, _)| permit)

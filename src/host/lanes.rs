@@ -53,7 +53,7 @@ impl ProcessPool {
     pub fn release<T, E, F>(
         self: &Arc<Self>,
         lock_state: &LockState,
-        answer_timeout: Duration,
+        reply_timeout: Duration,
         host_waker: fn() -> Option<HostWaker>,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
@@ -67,7 +67,7 @@ impl ProcessPool {
         {
             return ended;
         }
-        self.perform(Some(&lock_state.key), answer_timeout, host_waker, operation, wait)
+        self.perform(Some(&lock_state.key), reply_timeout, host_waker, operation, wait)
     }
 
     /// Runs an operation on the calling thread, like `ProcessPool::try_run`. Falls back to the driver if active threads
@@ -75,7 +75,7 @@ impl ProcessPool {
     pub fn perform<T, E, F>(
         self: &Arc<Self>,
         key: Option<&[u8]>,
-        answer_timeout: Duration,
+        reply_timeout: Duration,
         host_waker: fn() -> Option<HostWaker>,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
@@ -84,9 +84,9 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        self.try_run(key, answer_timeout, operation.clone(), &mut wait)
+        self.try_run(key, reply_timeout, operation.clone(), &mut wait)
             .or_else(|| self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait))
-            .unwrap_or_else(|| self.run(key, answer_timeout, operation, wait))
+            .unwrap_or_else(|| self.run(key, reply_timeout, operation, wait))
     }
 
     /// Runs an operation over the driver's connections, on behalf of a session that has none.

@@ -162,7 +162,7 @@ impl Endpoint {
 
     /// Returns the timeout for the reply to one command.
     #[must_use]
-    pub fn answer_timeout(&self) -> Duration {
+    pub fn reply_timeout(&self) -> Duration {
         self.socket_timeout.unwrap_or(REPLY_TIMEOUT)
     }
 
@@ -177,7 +177,7 @@ impl Endpoint {
     /// next command.
     #[must_use]
     pub fn connection_wait(&self) -> Duration {
-        self.connection_timeout().min(self.answer_timeout().max(REPLY_TIMEOUT))
+        self.connection_timeout().min(self.reply_timeout().max(REPLY_TIMEOUT))
     }
 
     /// Returns a copy for one connection, with the username and password from the credential provider, if there is one.
@@ -275,7 +275,7 @@ mod tests {
         let (short, long) = (Some(Duration::from_millis(100)), Some(Duration::from_secs(30)));
         let timeouts = |socket_timeout, connect_timeout| {
             let endpoint = Endpoint { socket_timeout, connect_timeout, ..at("redis") };
-            (endpoint.answer_timeout(), endpoint.connection_timeout(), endpoint.connection_wait())
+            (endpoint.reply_timeout(), endpoint.connection_timeout(), endpoint.connection_wait())
         };
         assert_eq!(timeouts(None, None), (REPLY_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, REPLY_TIMEOUT));
         assert_eq!(

@@ -430,10 +430,10 @@ impl<F: Future> Future for Timeout<F> {
 
 #[cfg(test)]
 mod tests {
-    use futures_util::future::{Either, select};
     use super::*;
     use crate::runtime::tests::{executor, start};
     use futures_util::FutureExt;
+    use futures_util::future::{Either, select};
     use tokio::sync::oneshot;
 
     const SECOND: Duration = Duration::from_secs(1);

@@ -104,9 +104,9 @@ pub fn release_grant(pool: Arc<dyn SessionSource>, lock_state: Arc<LockState>) {
 /// Shuts the driver down at process exit.
 ///
 /// Cancels all waits for locks, releases the leases that are being renewed or were given up, and sends pending
-/// backfills and releases. Blocks for at most `answer_timeout` per reply, and at most five times that in total.
-pub fn finish(answer_timeout: Duration) {
-    current().finish(answer_timeout);
+/// backfills and releases. Blocks for at most `reply_timeout` per reply, and at most five times that in total.
+pub fn finish(reply_timeout: Duration) {
+    current().finish(reply_timeout);
 }
 
 /// Stops the driver thread before a fork. Unfinished work is kept until [`resume`].

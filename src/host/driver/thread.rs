@@ -189,18 +189,18 @@ impl Driver {
         if mailbox.left.is_some() { self.start(&mut mailbox) } else { Ok(()) }
     }
 
-    pub(in crate::host) fn finish(&self, answer_timeout: Duration) {
+    pub(in crate::host) fn finish(&self, reply_timeout: Duration) {
         let mut mailbox = lock(&self.mailbox);
         if !mailbox.is_in_use() {
             return;
         }
         mailbox.finish = Finish::Asked;
         mailbox.wake();
-        let end = BootClock.now().after(answer_timeout * EXIT_TIMEOUT_FACTOR);
+        let end = BootClock.now().after(reply_timeout * EXIT_TIMEOUT_FACTOR);
         let mut goes_on = true;
         while goes_on {
             let before = mailbox.foreground;
-            let timeout = answer_timeout.min(end.since(BootClock.now()));
+            let timeout = reply_timeout.min(end.since(BootClock.now()));
             let waited = self.progress.wait_timeout_while(mailbox, timeout, |mailbox| !mailbox.has_progressed(before));
             let (after, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
             goes_on = after.is_in_use() && !timeout.timed_out() && BootClock.now() < end;
