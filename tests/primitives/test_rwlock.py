@@ -504,7 +504,7 @@ def test_read_nested_in_any_block_bypasses_writer(client, pool, block):
         pool.submit(within, read.acquire()).result()()
     else:
         (within(read) if block == "exit stack" else read(read_again)())()
-    assert not reads.is_open(read._manager._redlock_route().servers.scope, b"r")
+    assert not reads.is_open(read._manager._redlock_route().server_set.scope, b"r")
 
 
 @pytest.mark.parametrize("api", [Redlock, AsyncRedlock])

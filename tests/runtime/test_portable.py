@@ -78,7 +78,7 @@ def test_platform_keepalive_options_are_native(urls):
     options = {getattr(socket, name): 9 for name in names}
     port = int(urls[0].rpartition(":")[2])
     dlm = Redlock([{"port": port, "socket_keepalive": True, "socket_keepalive_options": options}])
-    assert not dlm._redlock_state.servers.delegated
+    assert not dlm._redlock_state.server_set.delegated
     assert dlm.lock("keepalive", TTL)
 
 

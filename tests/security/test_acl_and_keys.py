@@ -99,7 +99,7 @@ def test_credentials_not_in_logs_reprs_or_output(masters, logged, recwarn, capfd
     dlm.unlock(lock or FORGED)
     with pytest.raises(AttributeError) as caught:
         dlm.unlock(False)
-    shown = [repr(dlm), repr(dlm._redlock_state.servers.engine), repr(pickle.dumps(lock)), with_locals(caught.value)]
+    shown = [repr(dlm), repr(dlm._redlock_state.server_set.engine), repr(pickle.dumps(lock)), with_locals(caught.value)]
     assert_secret(logged(), *shown, *capfd.readouterr(), *(str(warning.message) for warning in recwarn))
     assert "lock:a" in logged() or state == "right"  # so there was a log to search
     dlm.servers[0].close()

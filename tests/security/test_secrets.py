@@ -53,7 +53,7 @@ FORMS = range(9)
 
 def shown(dlm):
     """All texts that a log or a debugger would show of a manager and its parts, except those of redis-py."""
-    servers = dlm._redlock_state.servers
+    servers = dlm._redlock_state.server_set
     parts = [dlm, servers, servers.engine, *servers.names, *map(endpoint_of, dlm.servers)]
     return "\n".join(f"{part!r} {part!s}" for part in parts)
 

@@ -274,7 +274,7 @@ def test_fallback_stops_when_native_handshake_recovers(interface, faulty, logged
     dlm = interface.redlock([url])
     with dlm.mutex("r"):
         assert FALLBACK in logged()
-        wait_until(lambda: not dlm._redlock_state.servers.engine.has_delegates)
+        wait_until(lambda: not dlm._redlock_state.server_set.engine.has_delegates)
     take(dlm).release()
     assert "switched back to native connections" in logged()
 

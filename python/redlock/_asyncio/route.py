@@ -45,7 +45,7 @@ class AsyncRoute(BaseRoute):
                     if before_wait and step.is_waiting:
                         before_wait(self, step)
                     await self.perform(step)
-            outcome = self.servers.engine.outcome(operation)
+            outcome = self.server_set.engine.outcome(operation)
             if outcome.reason:
                 await self.perform(operation.cleanup())
         except GeneratorExit:
@@ -74,28 +74,28 @@ class AsyncRoute(BaseRoute):
 
     async def perform(self, operation: Operation | None) -> None:
         """Send an operation to the servers and wait for it to finish. Does nothing for ``None``."""
-        for provider in self.servers.providers:
+        for provider in self.server_set.providers:
             provider.loop = asyncio.get_running_loop()
         if operation:
-            await LoopHost.of(self.servers.engine).run(operation, self._delegate(operation))
+            await LoopHost.of(self.server_set.engine).run(operation, self._delegate(operation))
 
     def perform_in_background(self, operation: Operation) -> None:
         """Start an operation without waiting for the result. The operation stops when the event loop does."""
-        LoopHost.of(self.servers.engine).start_now(operation, self._delegate(operation))
+        LoopHost.of(self.server_set.engine).start_now(operation, self._delegate(operation))
 
     def start(self, release: Operation) -> Awaitable[None] | None:
         """Send a release immediately, and return an awaitable for the replies.
 
         In-memory servers release synchronously, without an event loop, so the result is ``None`` for them.
         """
-        if self.servers.world:
+        if self.server_set.world:
             Delegate(self, release).run()
             return None
-        return LoopHost.of(self.servers.engine).start_now(release, self._delegate(release))
+        return LoopHost.of(self.server_set.engine).start_now(release, self._delegate(release))
 
     def _delegate(self, operation: Operation) -> Delegate | None:
-        return Delegate(self, operation) if self.overridden or self.servers.engine.has_delegates else None
+        return Delegate(self, operation) if self.overridden or self.server_set.engine.has_delegates else None
 
     def client(self, server: int) -> Any:
         """Return the asyncio client for this server index. In-memory servers do not need an event loop."""
-        return super().client(server) if self.servers.world else self.manager._redlock_loop_client(server)
+        return super().client(server) if self.server_set.world else self.manager._redlock_loop_client(server)

@@ -31,7 +31,7 @@ def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
     try:
         return release(route, lock.resource, lock.key)
     except TypeError as error:
-        servers = ", ".join(route.servers.names)
+        servers = ", ".join(route.server_set.names)
         logger.error(UNLOCK_ERROR, lock.resource, servers, error)  # noqa: TRY400 - the message says it all
         return None
 

@@ -28,7 +28,7 @@ def add(route: BaseRoute, lease: LeaseState) -> None:
 def _scopes(route: BaseRoute) -> list[object]:
     """Identify the servers by their addresses, and by the clients, whose host redis-py may change during a block."""
     clients = tuple(map(id, route.state.items))
-    return [route.servers.scope, clients]
+    return [route.server_set.scope, clients]
 
 
 def _lock_id(scope: object, name: bytes) -> int:

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from redlock._clients.servers import Servers
+from redlock._clients.servers import ServerSet
 from redlock._core.checks import NO_GUARDS, Guards
 from redlock._core.types import Encodable, Item, as_text
 from redlock._redlock import Counters, Operation, Outcome, is_unchanged
@@ -33,7 +33,7 @@ class ManagerState:
         guards: The ``restart_guard`` and ``min_replicas`` settings.
         prefix: The constructor's ``prefix``, for messages.
         encoded_prefix: The prefix as it is stored in Redis.
-        servers: The current servers. ``None`` until the first call if a subclass skips ``__init__``.
+        server_set: The current servers and engine. ``None`` until the first call if a subclass skips ``__init__``.
         is_closed: Set by :meth:`close`, and cleared by the next call.
         last_key: The last result of an overridden ``get_unique_id``.
         has_repeated_key: Whether the warning about a repeated lock value has been logged.
@@ -47,37 +47,39 @@ class ManagerState:
         self.guards: Guards = NO_GUARDS
         self.prefix: Encodable = ""
         self.encoded_prefix: bytes = b""
-        self.servers: Servers | None = None
+        self.server_set: ServerSet | None = None
         self.is_closed: bool = False
         self.last_key: bytes | None = None
         self.has_repeated_key: bool = False
         self.failing: frozenset[object] = frozenset()
 
-    def current_servers(self, async_items: Sequence[Item] = ()) -> Servers:
+    def current_server_set(self, async_items: Sequence[Item] = ()) -> ServerSet:
         """Return the servers for a new call, reopened after :meth:`close` and rebuilt if a client has changed."""
-        servers = self.servers
-        if servers is None:
+        server_set = self.server_set
+        if server_set is None:
             raise RuntimeError("the manager has no servers, because its __init__ was not called")
         if self.is_closed:
-            servers = self.servers = servers.reopened()  # leases acquired earlier still close their connections
+            server_set = self.server_set = (
+                server_set.reopened()
+            )  # leases acquired earlier still close their connections
             self.is_closed = False
-        if servers.settings and not is_unchanged(servers.settings):
-            servers = self.reconnect(servers.clients, async_items)
-        return servers
+        if server_set.settings and not is_unchanged(server_set.settings):
+            server_set = self.reconnect(server_set.clients, async_items)
+        return server_set
 
-    def reconnect(self, clients: Collection[Any], async_items: Sequence[Item] = ()) -> Servers:
+    def reconnect(self, clients: Collection[Any], async_items: Sequence[Item] = ()) -> ServerSet:
         """Rebuild the servers after the clients or their settings changed. Existing leases keep the old servers."""
-        new = Servers.of_clients(clients, self.counters, self.guards, async_items)
-        replaced, self.servers, self.is_closed = self.servers, new, False
+        new = ServerSet.of_clients(clients, self.counters, self.guards, async_items)
+        replaced, self.server_set, self.is_closed = self.server_set, new, False
         if replaced:
             replaced.engine.close()
         return new
 
     def close(self) -> None:
         """Stop keeping idle connections open, until the next call."""
-        if self.servers:
+        if self.server_set:
             self.is_closed = True
-            self.servers.engine.close()
+            self.server_set.engine.close()
 
     def owns_client(self, server: int) -> bool:
         """Return whether the manager, rather than the caller, created the client for this server index."""

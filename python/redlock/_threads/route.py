@@ -42,7 +42,7 @@ class Route(BaseRoute):
                     if before_wait and step.is_waiting:
                         before_wait(self, step)
                     self.perform(step)
-            outcome = self.servers.engine.outcome(operation)
+            outcome = self.server_set.engine.outcome(operation)
             if outcome.reason:
                 self.perform(operation.cleanup())
         except BaseException:
@@ -71,14 +71,14 @@ class Route(BaseRoute):
         Raises:
             MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors.
         """
-        servers = self.servers
-        if operation and (servers.engine.has_delegates or self.overridden):
+        server_set = self.server_set
+        if operation and (server_set.engine.has_delegates or self.overridden):
             delegate = Delegate(self, operation)
             delegate.run()
             if delegate.errors:
                 raise MultipleRedlockException(delegate.errors)
         elif operation:
-            servers.engine.perform(operation)
+            server_set.engine.perform(operation)
 
     def perform_in_background(self, operation: Operation) -> None:
         """Start an operation in a new thread. Does nothing if a thread cannot be started."""
