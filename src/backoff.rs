@@ -17,7 +17,7 @@ mod tests {
     #[test]
     fn jitter_spans_upper_half_of_delay() {
         let mut random = StdRng::seed_from_u64(7);
-        let pauses: Vec<_> = (0..1000).map(|_| jittered(Duration::from_millis(200), &mut random).as_millis()).collect();
-        assert_eq!((pauses.iter().min(), pauses.iter().max()), (Some(&100), Some(&199)));
+        let delays: Vec<_> = (0..1000).map(|_| jittered(Duration::from_millis(200), &mut random).as_millis()).collect();
+        assert_eq!((delays.iter().min(), delays.iter().max()), (Some(&100), Some(&199)));
     }
 }

@@ -55,7 +55,7 @@ pub(super) async fn delete(
     if answer == Ok(Release::Released) && !lock_state.script.is_custom() && !master.is_delegated() {
         lock_state.record_read(index, true);
     }
-    master.log_answer("release", lock_state, answer.as_ref());
+    master.log_reply("release", lock_state, answer.as_ref());
     if answer.is_ok() {
         lock_state.apply_at(index, MasterEvent::Released);
     }
@@ -110,7 +110,7 @@ async fn send(
     loop {
         let way = connection.capabilities().compare_command;
         let release = lock_state.release_command(way, resource, now);
-        match connection.ask(&release, None, |reply| lock_state.script.check(reply)).await? {
+        match connection.call_and_parse(&release, None, |reply| lock_state.script.check(reply)).await? {
             Err(BadReply::Refused(error)) if way.is_refused_by(&error) => {
                 connection.learn(|server| server.compare_command = CompareAndDelete::Eval);
             }
@@ -127,7 +127,7 @@ fn result_of(reply: &Result<Reply<Release>, Error>) -> DeleteResult {
         Ok(Ok(Release::Absent)) => DeleteResult::Absent,
         Ok(Err(refusal)) => match Error::from(refusal.clone()) {
             error if error.is_wrong_type() => DeleteResult::Absent,
-            error if error.may_be_executed() => DeleteResult::Unknown,
+            error if error.may_have_run() => DeleteResult::Unknown,
             _ => DeleteResult::NotExecuted,
         },
         Err(error) if error.is_wrong_type() => DeleteResult::Absent,

@@ -51,7 +51,7 @@ fn failures<'a>(masters: &'a Masters, request: &Request, votes: &'a [Vote]) -> V
 /// healthy master can time out.
 fn is_fault_of_master(master: &Master, error: &Error, request: &Request) -> bool {
     let is_round_short = Duration::from_millis(request.ttl_ms / 2) < REPLY_TIMEOUT;
-    if error.is_slow() && is_round_short {
+    if error.is_timeout() && is_round_short {
         return master.failure().is_some();
     }
     error.is_failure()

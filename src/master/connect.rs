@@ -15,7 +15,7 @@ use crate::error::{DENIALS, Error, TRANSIENT, is_certificate_refusal, mentions, 
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
-use crate::master::identity::{ask_topology, identify};
+use crate::master::identity::{identify, refresh_topology};
 use crate::master::invalidations::Invalidations;
 use crate::net::bounded::{Bounded, Outstanding};
 use crate::net::tls::{self, HandshakeError};
@@ -38,7 +38,7 @@ enum Handshake {
     /// The full handshake, over RESP2.
     Resp2,
     /// Only authentication, `SELECT` and `PING`, over RESP2. The user is assumed to have all ACL permissions.
-    Bare,
+    Minimal,
 }
 
 /// The reason a handshake failed, which determines what to try next.
@@ -48,15 +48,15 @@ enum LoginError {
     /// The server rejected the password.
     Password(Arc<str>),
     /// The server does not support RESP3. Servers report this with various errors.
-    Resp3,
+    Resp3Unsupported,
     /// The server closed the connection.
-    HungUp(Error),
+    Closed(Error),
 }
 
 impl From<Error> for LoginError {
     fn from(error: Error) -> Self {
         match error {
-            Error::Closed => Self::HungUp(Error::connect(&"the server closed the connection during the handshake")),
+            Error::Closed => Self::Closed(Error::connect(&"the server closed the connection during the handshake")),
             other => Self::Final(other),
         }
     }
@@ -65,7 +65,7 @@ impl From<Error> for LoginError {
 /// Connects to the endpoint's address and completes the handshake.
 ///
 /// If the server closes the connection, the same handshake is retried once, since the cause may be unrelated. The next
-/// attempt uses [`Handshake::Bare`], unless a guard needs the replies of the full handshake.
+/// attempt uses [`Handshake::Minimal`], unless a guard needs the replies of the full handshake.
 pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &Health) -> Result<Connection, Error> {
     let mut handshake = if endpoint.resp2 { Handshake::Resp2 } else { Handshake::Resp3 };
     let mut hung_up = None;
@@ -81,8 +81,8 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
                 None if health.is_identified() => return Err(Error::Setup(why)),
                 None => return Err(Error::Denied(why)),
             },
-            Err(LoginError::Resp3) => handshake = Handshake::Resp2,
-            Err(LoginError::HungUp(error)) => {
+            Err(LoginError::Resp3Unsupported) => handshake = Handshake::Resp2,
+            Err(LoginError::Closed(error)) => {
                 let is_again = hung_up.is_some();
                 let first = hung_up.get_or_insert(error);
                 if is_again && health.guards().are_on() {
@@ -92,11 +92,11 @@ pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &He
                         other => other.clone(),
                     });
                 }
-                if is_again && handshake == Handshake::Bare {
+                if is_again && handshake == Handshake::Minimal {
                     return Err(first.clone());
                 }
                 if is_again {
-                    handshake = Handshake::Bare;
+                    handshake = Handshake::Minimal;
                 }
             }
         }
@@ -114,8 +114,10 @@ async fn connect_over(
     let connection = on_heap(|| log_in_over(stream, endpoint, handle, protocol)).await?;
     let greeting = async {
         match handshake {
-            Handshake::Resp3 | Handshake::Resp2 => on_heap(|| greet(&connection, endpoint, handle, health)).await,
-            Handshake::Bare => greet_minimally(&connection, health, handle).await,
+            Handshake::Resp3 | Handshake::Resp2 => {
+                on_heap(|| check_server(&connection, endpoint, handle, health)).await
+            }
+            Handshake::Minimal => check_server_minimally(&connection, health, handle).await,
         }
     };
     let (selected, greeted) = join(select_database(&connection, endpoint.db), greeting).await;
@@ -158,8 +160,8 @@ pub(super) async fn log_in(endpoint: &Endpoint, handle: &Handle) -> Result<(Conn
         match log_in_over(open(endpoint, handle).await?, endpoint, handle, protocol).await {
             Ok(connection) => return Ok((connection, protocol)),
             Err(LoginError::Password(why)) => return Err(Error::Denied(why)),
-            Err(LoginError::Resp3) => protocol = ProtocolVersion::RESP2,
-            Err(LoginError::Final(error) | LoginError::HungUp(error)) => return Err(error),
+            Err(LoginError::Resp3Unsupported) => protocol = ProtocolVersion::RESP2,
+            Err(LoginError::Final(error) | LoginError::Closed(error)) => return Err(error),
         }
     }
 }
@@ -173,11 +175,11 @@ async fn log_in_over(
     let is_resp3 = protocol == ProtocolVersion::RESP3;
     let has_credentials = endpoint.password.is_some() || endpoint.credentials.is_some();
     let failed = |error: RedisError| match error.code() {
-        None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::HungUp(setup_error(&error)),
-        Some(code) if is_resp3 && !is_final(code, error.detail()) => LoginError::Resp3,
-        _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3,
+        None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::Closed(setup_error(&error)),
+        Some(code) if is_resp3 && !is_final(code, error.detail()) => LoginError::Resp3Unsupported,
+        _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3Unsupported,
         // Some proxies accept nothing before a separate `AUTH`, not even `HELLO 3 AUTH`.
-        Some("NOAUTH") if is_resp3 && has_credentials => LoginError::Resp3,
+        Some("NOAUTH") if is_resp3 && has_credentials => LoginError::Resp3Unsupported,
         Some(_) if has_credentials => auth_error(error),
         _ => LoginError::Final(setup_error(&error)),
     };
@@ -187,7 +189,7 @@ async fn log_in_over(
     let invalidations = is_resp3.then(Arc::<Invalidations>::default);
     if let Some(invalidations) = invalidations.clone() {
         config = config.set_push_sender(move |push| {
-            invalidations.take(&push);
+            invalidations.handle_push(&push);
             Ok::<(), Infallible>(())
         });
     }
@@ -221,7 +223,9 @@ async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<()
         match connection.call_without_timeout(cmd("AUTH").arg(username).arg(password)).await? {
             Value::Okay => return Ok(()),
             // Redis does not support usernames before version 6.
-            Value::ServerError(error) if username.is_some() && says(&error, &["wrong number of arguments"]) => {
+            Value::ServerError(error)
+                if username.is_some() && details_mention(&error, &["wrong number of arguments"]) =>
+            {
                 username = None;
             }
             Value::ServerError(error) => return Err(auth_error(error.into())),
@@ -245,9 +249,9 @@ async fn select_database(connection: &Connection, db: i64) -> Result<(), Error> 
     let is_known =
         is_final(error.code().unwrap_or_default(), error.detail()) || Error::from(error.clone()).is_transient();
     if is_known || matches!(connection.call(&cmd("PING"), None).await?, Value::ServerError(ping) if !refuses(&ping)) {
-        return Err(refused(&error));
+        return Err(classify_rejection(&error));
     }
-    refusal().await?.map_or(Ok(()), |error| Err(Error::Denied(login_refusal(&error))))
+    refusal().await?.map_or(Ok(()), |error| Err(Error::Denied(describe_rejection(&error))))
 }
 
 /// Classifies an authentication error. The password is considered wrong unless the server reports a transient error.
@@ -264,15 +268,20 @@ fn auth_error(error: RedisError) -> LoginError {
     }
 }
 
-fn says(error: &ServerError, words: &[&str]) -> bool {
+fn details_mention(error: &ServerError, words: &[&str]) -> bool {
     error.details().is_some_and(|details| mentions(details, words))
 }
 
 /// Checks the server's identity and role, and whether the user may release locks, all in one round trip.
-async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, health: &Health) -> Result<(), Error> {
+async fn check_server(
+    connection: &Connection,
+    endpoint: &Endpoint,
+    handle: &Handle,
+    health: &Health,
+) -> Result<(), Error> {
     let named = name_connection(connection, endpoint);
     let (named, hello, may_eval, identified) =
-        join4(named, ask_hello(connection), ask_eval(connection), identify(connection, health, handle)).await;
+        join4(named, query_hello(connection), check_eval(connection), identify(connection, health, handle)).await;
     named?;
     let hello = hello?;
     identified?;
@@ -280,7 +289,7 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
     if hello.text("mode") == "cluster" {
         connection.learn(|server| server.is_cluster = true);
         if health.topology().is_unknown() {
-            ask_topology(connection, health, handle.now()).await?;
+            refresh_topology(connection, health, handle.now()).await?;
         }
     }
     let compare_command = CompareAndDelete::of(hello.text("server"), hello.text("version"));
@@ -290,14 +299,14 @@ async fn greet(connection: &Connection, endpoint: &Endpoint, handle: &Handle, he
 }
 
 /// Checks only that the server responds, and marks the connection so that optional commands are skipped later too.
-async fn greet_minimally(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
+async fn check_server_minimally(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     connection.learn(|server| server.is_minimal = true);
     if !health.is_identified() {
-        health.identify(None, handle.now());
+        health.record_identity(None, handle.now());
     }
     match connection.call(&cmd("PING"), None).await? {
         Value::ServerError(error) if is_final(error.code(), error.details()) && error.code() != "NOPERM" => {
-            Err(refused(&error.into()))
+            Err(classify_rejection(&error.into()))
         }
         _ => Ok(()),
     }
@@ -319,12 +328,16 @@ impl Hello {
     }
 }
 
-async fn ask_hello(connection: &Connection) -> Result<Hello, Error> {
+async fn query_hello(connection: &Connection) -> Result<Hello, Error> {
     let reply = connection.call(&cmd("HELLO"), None).await?;
     if let Value::ServerError(error) = &reply {
         // Redis before version 6 does not support `HELLO`, and neither do some compatible servers.
         let is_final = is_final(error.code(), error.details());
-        return if is_final { Err(refused(&RedisError::from(error.clone()))) } else { Ok(Hello(HashMap::new())) };
+        return if is_final {
+            Err(classify_rejection(&RedisError::from(error.clone())))
+        } else {
+            Ok(Hello(HashMap::new()))
+        };
     }
     Ok(Hello(
         redis::from_redis_value::<HashMap<String, Value>>(reply)
@@ -337,7 +350,7 @@ async fn ask_hello(connection: &Connection) -> Result<Hello, Error> {
 
 /// Returns whether a server that was a master during the handshake has since become a replica.
 pub(super) async fn is_replica(connection: &Connection) -> Result<bool, Error> {
-    Ok(check_role(&ask_hello(connection).await?).is_err())
+    Ok(check_role(&query_hello(connection).await?).is_err())
 }
 
 /// Rejects replicas and sentinels. A replica replies to a release with 0 instead of an error, and a sentinel does not
@@ -357,7 +370,7 @@ fn check_role(hello: &Hello) -> Result<(), Error> {
 /// Checks before the first lock that the user may run `EVAL`: extending a lock requires a script, and on most servers
 /// so does releasing one. Also checks `EVALSHA`, because the process may exit before learning that a release was
 /// denied.
-async fn ask_eval(connection: &Connection) -> Result<(), Error> {
+async fn check_eval(connection: &Connection) -> Result<(), Error> {
     let in_full = cmd("EVAL").arg("return 1").arg(0).take();
     let by_hash = cmd("EVALSHA").arg(redis::Script::new("return 1").get_hash()).arg(0).take();
     let (in_full, by_hash) = join(connection.call(&in_full, None), connection.call(&by_hash, None)).await;
@@ -381,7 +394,7 @@ fn setup_error(error: &RedisError) -> Error {
     } else if error.is_io_error() {
         Error::connect(error)
     } else {
-        refused(error)
+        classify_rejection(error)
     }
 }
 
@@ -394,16 +407,16 @@ fn is_final(code: &str, details: Option<&str>) -> bool {
     }
 }
 
-fn refused(error: &RedisError) -> Error {
+fn classify_rejection(error: &RedisError) -> Error {
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),
-        (Some(code), _) if DENIALS.contains(&code) => Error::Denied(login_refusal(error)),
+        (Some(code), _) if DENIALS.contains(&code) => Error::Denied(describe_rejection(error)),
         (None, ErrorKind::Parse) => Error::connect(&"not a Redis server: the reply is not valid RESP"),
-        _ => Error::Setup(login_refusal(error)),
+        _ => Error::Setup(describe_rejection(error)),
     }
 }
 
-fn login_refusal(error: &RedisError) -> Arc<str> {
+fn describe_rejection(error: &RedisError) -> Arc<str> {
     let step = if matches!(error.code(), Some("NOAUTH" | "WRONGPASS")) { "authentication" } else { "connection setup" };
     format!("{step} failed: {}", server_text(error)).into()
 }

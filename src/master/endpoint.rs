@@ -28,7 +28,7 @@ pub struct Login {
 /// Provides credentials for each new connection, since a password may be an expiring token.
 pub trait Credentials: Send + Sync {
     /// Fetches the current credentials. Errors are logged, so they must not contain secrets.
-    fn ask(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>>;
+    fn fetch(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>>;
 
     /// Returns an ID for the caller's provider, unique among the providers that currently exist.
     fn id(&self) -> usize;
@@ -184,14 +184,14 @@ impl Endpoint {
     pub async fn with_login(&self, handle: &Handle) -> io::Result<Self> {
         let mut endpoint = self.clone();
         if let Some(credentials) = endpoint.credentials.take() {
-            Login { username: endpoint.username, password: endpoint.password } = credentials.ask(handle).await?;
+            Login { username: endpoint.username, password: endpoint.password } = credentials.fetch(handle).await?;
         }
         Ok(endpoint)
     }
 
     /// Returns a copy with the credentials from `current_login`, or `None` if those are unavailable or unchanged.
     pub async fn with_changed_login(&self, handle: &Handle) -> Option<Self> {
-        let Login { username, password } = self.current_login.as_ref()?.ask(handle).await.ok()?;
+        let Login { username, password } = self.current_login.as_ref()?.fetch(handle).await.ok()?;
         let has_changed = password.is_some() && (&username, &password) != (&self.username, &self.password);
         has_changed.then(|| Self { username, password, credentials: None, current_login: None, ..self.clone() })
     }

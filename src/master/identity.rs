@@ -42,11 +42,11 @@ const SLOT_MAP_KIB: usize = 8192;
 /// ACL log. With the guard, a denied query is an error.
 pub(super) async fn identify(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     if health.guards().restart {
-        return Box::pin(ask_in_full(ask_ids(connection), connection, health, handle)).await;
+        return Box::pin(identify_in_full(query_ids(connection), connection, health, handle)).await;
     }
     if !health.is_identified() {
-        let server = ask_info(connection, "server").await.ok().and_then(|info| identity(&info));
-        health.identify(server.as_ref(), handle.now());
+        let server = query_info(connection, "server").await.ok().and_then(|info| identity(&info));
+        health.record_identity(server.as_ref(), handle.now());
     }
     Ok(())
 }
@@ -83,17 +83,17 @@ pub(super) async fn identify_after<T>(
     }
 }
 
-/// Compares the server's IDs with those last seen on this connection, and runs [`ask_in_full`] if they differ.
+/// Compares the server's IDs with those last seen on this connection, and runs [`identify_in_full`] if they differ.
 async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
-    let info = ask_ids(connection).await?;
+    let info = query_ids(connection).await?;
     if *lock(connection.server_ids()) == ids(&info) {
         return Ok(());
     }
-    Box::pin(ask_in_full(ready(Ok(info)), connection, health, handle)).await
+    Box::pin(identify_in_full(ready(Ok(info)), connection, health, handle)).await
 }
 
-async fn ask_ids(connection: &Connection) -> Result<Info, Error> {
-    let (server, replication) = join(ask_info(connection, "server"), ask_info(connection, "replication")).await;
+async fn query_ids(connection: &Connection) -> Result<Info, Error> {
+    let (server, replication) = join(query_info(connection, "server"), query_info(connection, "replication")).await;
     Ok(server?.into_iter().chain(replication?).collect())
 }
 
@@ -115,9 +115,9 @@ fn is_cluster(info: &Info) -> bool {
     info.get("redis_mode").or_else(|| info.get("server_mode")).is_some_and(|mode| mode == "cluster")
 }
 
-/// Queries everything the restart guard needs in addition to the `info` from [`ask_ids`], and starts a quarantine if
+/// Queries everything the restart guard needs in addition to the `info` from [`query_ids`], and starts a quarantine if
 /// necessary.
-async fn ask_in_full(
+async fn identify_in_full(
     info: impl Future<Output = Result<Info, Error>>,
     connection: &Connection,
     health: &Health,
@@ -125,7 +125,7 @@ async fn ask_in_full(
 ) -> Result<(), Error> {
     let config = cmd("CONFIG").arg("GET").arg("appendfsync").take();
     let (info, persistence, fsync) =
-        join3(info, ask_info(connection, "persistence"), connection.call(&config, None)).await;
+        join3(info, query_info(connection, "persistence"), connection.call(&config, None)).await;
     let info = info?;
     if is_cluster(&info) {
         return Err(Error::Denied(GUARD_ON_CLUSTER.into()));
@@ -136,8 +136,8 @@ async fn ask_in_full(
     // If `CONFIG GET` is denied, assume that the server does not persist every write.
     let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
     let always = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
-    let promotion = ask_promotion(connection, &info).await;
-    health.identify(Some(&ServerIdentity { is_durable: has_aof && always, promotion, ..server }), handle.now());
+    let promotion = query_promotion(connection, &info).await;
+    health.record_identity(Some(&ServerIdentity { is_durable: has_aof && always, promotion, ..server }), handle.now());
     *lock(connection.server_ids()) = ids(&info);
     Ok(())
 }
@@ -149,7 +149,7 @@ async fn ask_in_full(
 /// was.
 ///
 /// Source: "Replication ID explained" in the Redis documentation.
-async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Promotion> {
+async fn query_promotion(connection: &Connection, replication: &Info) -> Option<Promotion> {
     if replication.get("role")? != "master" || replication.get("master_replid2")?.bytes().all(|digit| digit == b'0') {
         return None;
     }
@@ -171,15 +171,15 @@ async fn ask_promotion(connection: &Connection, replication: &Info) -> Option<Pr
 }
 
 /// Queries a cluster node for the owners of all slots. The inner error is the node's error reply.
-pub(super) async fn ask_slots(connection: &Connection) -> Result<Result<Vec<SlotRange>, Error>, Error> {
+pub(super) async fn query_slots(connection: &Connection) -> Result<Result<Vec<SlotRange>, Error>, Error> {
     let _room = connection.expect_values(SLOT_MAP_KIB);
     let reply = connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?.extract_error();
     Ok(reply.map(|reply| parse_slots(reply, connection.address())).map_err(Error::from))
 }
 
 /// Refreshes the slot map. Fails if another master belongs to the same cluster.
-pub(super) async fn ask_topology(connection: &Connection, health: &Health, now: Instant) -> Result<(), Error> {
-    match ask_slots(connection).await? {
+pub(super) async fn refresh_topology(connection: &Connection, health: &Health, now: Instant) -> Result<(), Error> {
+    match query_slots(connection).await? {
         Ok(ranges) => {
             health.claim_nodes(ranges.iter().filter_map(|range| range.owner_id.as_deref()))?;
             health.topology().record_map(ranges, now);
@@ -191,7 +191,7 @@ pub(super) async fn ask_topology(connection: &Connection, health: &Health, now: 
 }
 
 /// Queries one section of `INFO` and parses the `name:value` lines.
-async fn ask_info(connection: &Connection, section: &str) -> Result<Info, Error> {
+async fn query_info(connection: &Connection, section: &str) -> Result<Info, Error> {
     let text = match connection.call(cmd("INFO").arg(section), None).await?.extract_error().map_err(Error::from) {
         Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
         Err(error) if error.is_transient() => return Err(error),

@@ -44,10 +44,10 @@ impl Invalidations {
     }
 
     /// Handles an invalidation, a channel message or a disconnection. Other push messages are ignored.
-    pub fn take(&self, push: &PushInfo) {
+    pub fn handle_push(&self, push: &PushInfo) {
         match (&push.kind, push.data.first()) {
             (PushKind::Disconnection, _) => lock(&self.keys).clear(),
-            (PushKind::Invalidate, Some(Value::Array(keys))) => keys.iter().for_each(|key| self.changed(key)),
+            (PushKind::Invalidate, Some(Value::Array(keys))) => keys.iter().for_each(|key| self.invalidate(key)),
             // The database was flushed.
             (PushKind::Invalidate, _) => std::mem::take(&mut *lock(&self.keys)).into_values().flatten().for_each(wake),
             (PushKind::Message, _) => _ = self.messages.fetch_add(1, Ordering::Relaxed),
@@ -55,7 +55,7 @@ impl Invalidations {
         }
     }
 
-    fn changed(&self, key: &Value) {
+    fn invalidate(&self, key: &Value) {
         let Value::BulkString(key) = with_bulk_strings(key.clone()) else { return };
         let waiting = lock(&self.keys).remove(&key);
         waiting.into_iter().flatten().for_each(wake);
@@ -111,7 +111,7 @@ mod tests {
         let invalidations = Arc::new(Invalidations::default());
         let (mut one, mut two, mut other) =
             (watch_key(&invalidations, b"a"), watch_key(&invalidations, b"a"), watch_key(&invalidations, b"b"));
-        invalidations.take(&invalidate(&["c", "a"]));
+        invalidations.handle_push(&invalidate(&["c", "a"]));
         assert_eq!(one.notified().now_or_never(), Some(Ok(())));
         assert_eq!(two.notified().now_or_never(), Some(Ok(())));
         assert_eq!(other.notified().now_or_never(), None);
@@ -121,7 +121,7 @@ mod tests {
     fn flush_invalidates_all_keys() {
         let invalidations = Arc::new(Invalidations::default());
         let mut change = watch_key(&invalidations, b"a");
-        invalidations.take(&push(PushKind::Invalidate, vec![Value::Nil]));
+        invalidations.handle_push(&push(PushKind::Invalidate, vec![Value::Nil]));
         assert_eq!(change.notified().now_or_never(), Some(Ok(())));
     }
 
@@ -129,7 +129,7 @@ mod tests {
     fn disconnect_fails_watchers() {
         let invalidations = Arc::new(Invalidations::default());
         let mut change = watch_key(&invalidations, b"a");
-        invalidations.take(&push(PushKind::Disconnection, vec![]));
+        invalidations.handle_push(&push(PushKind::Disconnection, vec![]));
         assert!(matches!(change.notified().now_or_never(), Some(Err(_))));
     }
 

@@ -68,7 +68,7 @@ impl Guards {
     }
 
     /// Returns how long a lock may still be held after a master loses the key.
-    fn memory(&self) -> Duration {
+    fn quarantine_period(&self) -> Duration {
         let ttl = Duration::from_millis(self.longest_ttl_ms.load(Ordering::Relaxed));
         ttl.saturating_add(ttl.mul_f64(DRIFT)).saturating_add(PRECISION)
     }
@@ -118,7 +118,7 @@ impl Quarantine {
     /// still be held.
     #[must_use]
     pub fn is_active(&self, guards: &Guards, now: Instant) -> bool {
-        guards.restart && self.age(now) < guards.memory()
+        guards.restart && self.age(now) < guards.quarantine_period()
     }
 }
 

@@ -19,7 +19,7 @@ use crate::wire::script::unexpected;
 #[derive(Debug)]
 pub struct Replication<'a> {
     health: &'a Health,
-    /// The `WAIT` that follows the most recent command. Set by [`Self::track`] and taken by [`Self::confirmed`].
+    /// The `WAIT` that follows the most recent command. Set by [`Self::track`] and taken by [`Self::confirm`].
     wait: Mutex<Option<WaitReply>>,
 }
 
@@ -51,7 +51,7 @@ impl<'a> Replication<'a> {
 
     /// Waits until enough replicas acknowledge the tracked writes. Returns an error if they do not do so in time, or if
     /// the server rejects `WAIT`.
-    pub async fn confirmed(&self) -> Result<(), Error> {
+    pub async fn confirm(&self) -> Result<(), Error> {
         let Some(wait) = lock(&self.wait).take() else { return Ok(()) };
         let required = self.health.guards().min_replicas;
         let error = match wait.await.unwrap_or(Err(Error::Closed))? {
@@ -64,7 +64,7 @@ impl<'a> Replication<'a> {
             }
             other => unexpected("WAIT", &other),
         };
-        self.health.answered_with(&error);
+        self.health.record_error_reply(&error);
         Err(error)
     }
 }

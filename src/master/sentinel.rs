@@ -24,7 +24,7 @@ use crate::runtime::{Handle, lock, race};
 const HEAD_START: Duration = Duration::from_millis(100);
 
 /// How long a sentinel's reply stays valid if no failover is announced. The subscription may have died silently.
-const MAX_AGE: Duration = Duration::from_millis(250);
+const MAX_REPORT_AGE: Duration = Duration::from_millis(250);
 
 /// The channels that announce a failover. The leading sentinel publishes `+switch-master` only after all replicas are
 /// reconfigured.
@@ -36,27 +36,27 @@ pub(super) struct Sentinels {
     service: String,
     endpoints: Vec<Endpoint>,
     handle: Handle,
-    last: Mutex<Option<Answer>>,
+    last_report: Mutex<Option<MasterReport>>,
     /// Held during a refresh, so that concurrent commands share one query.
     refreshing: AsyncMutex<()>,
 }
 
 /// The master's address as reported by one sentinel.
 #[derive(Debug, Clone)]
-struct Answer {
+struct MasterReport {
     master: Address,
     sentinel: Connection,
-    asked_at: Instant,
+    sent_at: Instant,
     /// The number of announcements received before the query. Any later announcement invalidates this reply.
     messages: usize,
     is_subscribed: bool,
 }
 
-impl Answer {
+impl MasterReport {
     fn is_valid_at(&self, time: Instant) -> bool {
         let is_listening = self.is_subscribed && self.sentinel.is_open();
-        let max_age = if is_listening { MAX_AGE } else { Duration::ZERO };
-        self.sentinel.messages() == self.messages && time <= self.asked_at.after(max_age)
+        let max_age = if is_listening { MAX_REPORT_AGE } else { Duration::ZERO };
+        self.sentinel.messages() == self.messages && time <= self.sent_at.after(max_age)
     }
 }
 
@@ -68,7 +68,7 @@ impl Sentinels {
             service: service.clone(),
             endpoints: sentinels.iter().map(|(host, port)| endpoint.sentinel(host.clone(), *port)).collect(),
             handle: handle.clone(),
-            last: Mutex::default(),
+            last_report: Mutex::default(),
             refreshing: AsyncMutex::default(),
         })
     }
@@ -77,18 +77,18 @@ impl Sentinels {
     /// replica. If all attempts fail, prefers a reported server's error to a sentinel's, as the more informative one.
     pub(super) async fn connect(&self, endpoint: &Endpoint, health: &Health) -> Result<Connection, Error> {
         let master_error = &Mutex::new(None);
-        let through = |sentinel| async move {
-            let answer = self.subscribe(sentinel).await.map_err(|error| said_by(sentinel, error))?;
-            let master = Endpoint { address: answer.master.clone(), ..endpoint.clone() };
+        let connect_through = |sentinel| async move {
+            let report = self.subscribe(sentinel).await.map_err(|error| prefix_with_address(sentinel, error))?;
+            let master = Endpoint { address: report.master.clone(), ..endpoint.clone() };
             let connection = connect_to(&master, &self.handle, health).await;
             if let Err(error) = &connection {
                 *lock(master_error) = Some(error.clone());
             }
             let connection = connection?;
-            *lock(&self.last) = Some(answer);
+            *lock(&self.last_report) = Some(report);
             Ok(connection)
         };
-        let attempts: Vec<_> = self.endpoints.iter().map(through).collect();
+        let attempts: Vec<_> = self.endpoints.iter().map(connect_through).collect();
         let connection = race(attempts, HEAD_START, &self.handle).await.unwrap_or(Err(Error::Timeout));
         connection.map_err(|error| lock(master_error).take().unwrap_or(error))
     }
@@ -98,35 +98,38 @@ impl Sentinels {
         let now = self.handle.now();
         let refresh = pin!(async {
             let _refreshing = self.refreshing.lock().await;
-            let last = lock(&self.last).clone();
-            let mut attempts = match last {
-                Some(last) if last.is_valid_at(now) => return Some(last.master),
-                Some(last) => vec![self.ask(last.sentinel, last.is_subscribed).boxed()],
+            let last_report = lock(&self.last_report).clone();
+            let mut attempts = match last_report {
+                Some(last_report) if last_report.is_valid_at(now) => return Some(last_report.master),
+                Some(last_report) => vec![self.query_master(last_report.sentinel, last_report.is_subscribed).boxed()],
                 None => Vec::new(),
             };
             attempts.extend(self.endpoints.iter().map(|sentinel| self.subscribe(sentinel).boxed()));
-            let answer = race(attempts, HEAD_START, &self.handle).await?.ok()?;
-            Some(lock(&self.last).insert(answer).master.clone())
+            let report = race(attempts, HEAD_START, &self.handle).await?.ok()?;
+            Some(lock(&self.last_report).insert(report).master.clone())
         });
         self.handle.within(timeout, refresh).await?
     }
 
     /// Connects to a sentinel, subscribes to failover announcements if permitted, and queries the master's address.
     /// Only RESP3 allows both on one connection, so the subscription is skipped over RESP2.
-    async fn subscribe(&self, sentinel: &Endpoint) -> Result<Answer, Error> {
+    async fn subscribe(&self, sentinel: &Endpoint) -> Result<MasterReport, Error> {
         let (connection, protocol) = log_in(sentinel, &self.handle).await?;
         if protocol == ProtocolVersion::RESP2 {
-            return self.ask(connection, false).await;
+            return self.query_master(connection, false).await;
         }
         let commands = CHANNELS.map(|channel| cmd("SUBSCRIBE").arg(channel).take());
         let subscribed = join_all(commands.iter().map(|command| connection.call(command, None)));
-        let (replies, answer) = join(subscribed, self.ask(connection.clone(), false)).await;
-        Ok(Answer { is_subscribed: replies.iter().all(|reply| matches!(reply, Ok(Value::Push { .. }))), ..answer? })
+        let (replies, report) = join(subscribed, self.query_master(connection.clone(), false)).await;
+        Ok(MasterReport {
+            is_subscribed: replies.iter().all(|reply| matches!(reply, Ok(Value::Push { .. }))),
+            ..report?
+        })
     }
 
-    async fn ask(&self, sentinel: Connection, is_subscribed: bool) -> Result<Answer, Error> {
+    async fn query_master(&self, sentinel: Connection, is_subscribed: bool) -> Result<MasterReport, Error> {
         let service = &self.service;
-        let asked_at = self.handle.now();
+        let sent_at = self.handle.now();
         let messages = sentinel.messages();
         let (host, port) =
             match sentinel.call(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service), None).await? {
@@ -134,12 +137,12 @@ impl Sentinels {
                 Value::Nil => Err(Error::Setup(format!("unknown master name {service:?}").into())),
                 address => redis::from_redis_value(address).map_err(|_| Error::Setup("invalid master address".into())),
             }?;
-        Ok(Answer { master: Address::Tcp { host, port }, sentinel, asked_at, messages, is_subscribed })
+        Ok(MasterReport { master: Address::Tcp { host, port }, sentinel, sent_at, messages, is_subscribed })
     }
 }
 
 /// Prefixes the message of `error` with the sentinel's address.
-fn said_by(sentinel: &Endpoint, error: Error) -> Error {
+fn prefix_with_address(sentinel: &Endpoint, error: Error) -> Error {
     let address = &sentinel.address;
     match error {
         Error::Connect(reason) => Error::Connect(format!("sentinel {address}: {reason}").into()),

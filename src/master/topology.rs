@@ -159,7 +159,7 @@ impl Topology {
     pub(super) fn begin_refresh(&mut self, now: Instant) -> bool {
         let is_due = match self.refresh {
             Refresh::Never => true,
-            Refresh::At(asked_at, max_age) => now.since(asked_at) >= max_age,
+            Refresh::At(sent_at, max_age) => now.since(sent_at) >= max_age,
             Refresh::Refused => false,
         };
         if is_due {
@@ -173,15 +173,15 @@ impl Topology {
         self.refresh = Refresh::Refused;
     }
 
-    /// Adopts a slot map that was requested at `asked_at`, and drops the nodes that have left. Ignores an empty map,
+    /// Adopts a slot map that was requested at `sent_at`, and drops the nodes that have left. Ignores an empty map,
     /// which comes from a node that has itself left, and an outdated one, which may have sat unread in a thread's
     /// session.
-    pub(super) fn record_map(&mut self, ranges: Vec<SlotRange>, asked_at: Instant) {
+    pub(super) fn record_map(&mut self, ranges: Vec<SlotRange>, sent_at: Instant) {
         match self.refresh {
             _ if ranges.is_empty() || ranges == self.ranges => return,
-            Refresh::At(latest, _) if asked_at < latest => return,
+            Refresh::At(latest, _) if sent_at < latest => return,
             Refresh::At(..) => {}
-            Refresh::Never | Refresh::Refused => self.refresh = Refresh::At(asked_at, MAX_AGE),
+            Refresh::Never | Refresh::Refused => self.refresh = Refresh::At(sent_at, MAX_AGE),
         }
         self.nodes.clear();
         let owners = ranges.iter().map(SlotRange::owner);
@@ -200,9 +200,9 @@ impl Topology {
     }
 }
 
-/// Returns the address of a node reported by the server at `asked`. An empty `host` means that server's own host.
-pub(super) fn address_of(host: &str, port: u16, asked: &Address) -> Option<Address> {
-    let host = match asked {
+/// Returns the address of a node reported by the server at `sender`. An empty `host` means that server's own host.
+pub(super) fn address_of(host: &str, port: u16, sender: &Address) -> Option<Address> {
+    let host = match sender {
         _ if host == "?" => return None, // the cluster announces hostnames, but this node has none
         Address::Tcp { host: own, .. } if host.is_empty() => own,
         _ if host.is_empty() => return None,
@@ -211,15 +211,15 @@ pub(super) fn address_of(host: &str, port: u16, asked: &Address) -> Option<Addre
     Some(Address::Tcp { host: host.to_owned(), port })
 }
 
-/// Parses the `CLUSTER SLOTS` reply from the server at `asked`. The parser in redis-rs is private.
-pub(super) fn parse_slots(reply: Value, asked: &Address) -> Vec<SlotRange> {
+/// Parses the `CLUSTER SLOTS` reply from the server at `sender`. The parser in redis-rs is private.
+pub(super) fn parse_slots(reply: Value, sender: &Address) -> Vec<SlotRange> {
     fn next<T: FromRedisValue>(values: &mut impl Iterator<Item = Value>) -> Option<T> {
         redis::from_redis_value(values.next()?).ok()
     }
     let node = |node: Value| {
         let fields = &mut node.into_sequence().ok()?.into_iter();
         let host = next::<Option<String>>(fields)?.unwrap_or_default();
-        Some((address_of(&host, next(fields)?, asked)?, next::<String>(fields)))
+        Some((address_of(&host, next(fields)?, sender)?, next::<String>(fields)))
     };
     let range = |range: Value| {
         let fields = &mut range.into_sequence().ok()?.into_iter();

@@ -46,7 +46,7 @@ impl Credentials for CredentialProvider {
         self.id
     }
 
-    fn ask(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>> {
+    fn fetch(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>> {
         let answer = Arc::new(Mutex::new(unanswered()));
         let begun = socket_waker(handle).and_then(|(done, receiver)| {
             let request =
