@@ -259,7 +259,7 @@ impl Owner {
 
     /// Returns whether this owner appears unable to make progress while the current caller waits. `blocks` is whether
     /// that wait blocks the thread. Used only to decide whether to warn.
-    pub(super) fn is_held_up(&self, py: Python<'_>, blocks: bool) -> PyResult<bool> {
+    pub(super) fn is_blocked_by_caller(&self, py: Python<'_>, blocks: bool) -> PyResult<bool> {
         let is_same_thread = self.thread == thread::current().id();
         Ok(match (self.runner, Runner::current(py)?) {
             // The owner is the current caller, or invoked the current caller in a copied context.

@@ -105,7 +105,7 @@ impl<'a> Caller<'a> {
 
     /// Returns a wait function for a thread that has released the GIL. A signal interrupts the wait, and the handlers
     /// run immediately. See [`blocking::attentive`] for signals that arrive just before the wait.
-    pub(super) fn detached(self) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
+    pub(super) fn detached_wait(self) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
         let needs_checks = cfg!(windows) && IMPORTER.get() == Some(&thread::current().id());
         let longest = if needs_checks { SIGNAL_CHECK_INTERVAL } else { Duration::MAX };
         // After a long wait, check that the interpreter still exists before returning to Python.
@@ -118,7 +118,12 @@ impl<'a> Caller<'a> {
 
     /// Waits using a cooperative `select` module, without detaching from the interpreter. Greenlets share one native
     /// thread, so detaching would corrupt the binding's per-thread attachment state.
-    pub(super) fn through(self, select: &Bound<'_, PyAny>, sources: &[Arc<Source>], timeout: Duration) -> PyResult<()> {
+    pub(super) fn wait_cooperatively(
+        self,
+        select: &Bound<'_, PyAny>,
+        sources: &[Arc<Source>],
+        timeout: Duration,
+    ) -> PyResult<()> {
         debug_log::write_overdue(select.py(), self.pool.event_log())?;
         credentials::start_greenlets();
         let any = one_for_all(sources);
@@ -182,10 +187,12 @@ pub(super) fn wait_for(
     };
     let ended = if let Some(select) = greenlets::select_of_hub(py)? {
         session.handle().enable_remote_wake(None);
-        blocking::run(&mut session, getpid(), operation, |sources, timeout| caller.through(&select, sources, timeout))
+        blocking::run(&mut session, getpid(), operation, |sources, timeout| {
+            caller.wait_cooperatively(&select, sources, timeout)
+        })
     } else {
         session.handle().enable_remote_wake(blocking::host_waker());
-        py.detach(|| blocking::run(&mut session, getpid(), operation, caller.detached()))
+        py.detach(|| blocking::run(&mut session, getpid(), operation, caller.detached_wait()))
     };
     match ended {
         Completion::Finished(()) => Ok(()),

@@ -88,7 +88,7 @@ class ManagerState:
     def log_release(self, operation: Operation, outcome: Outcome) -> Outcome:
         """Log each server on which a release failed, and return ``outcome``."""
         if (self.failing or outcome.errors) and not sys.is_finalizing():  # the logging modules may be gone by then
-            self.failing -= {*outcome.answered}
+            self.failing -= {*outcome.responded}
             for server, error in outcome.errors.items():
                 self.log_failure(server, operation.resources, outcome.names[server], error)
         return outcome
