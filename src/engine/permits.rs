@@ -53,7 +53,8 @@ async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried:
         fanout.push(index, read(index));
     }
     // A healthy master may have just failed, and the suspect masters may have recovered.
-    if !suspects.is_empty() && masters.handle().within(HEDGE_DELAY, pin!(fanout.decide())).await.is_none() {
+    if !suspects.is_empty() && masters.handle().timeout_while_driven(HEDGE_DELAY, pin!(fanout.decide())).await.is_none()
+    {
         for index in suspects {
             fanout.push(index, read(index));
         }

@@ -108,7 +108,7 @@ impl Sentinels {
             let report = race(attempts, HEAD_START, &self.handle).await?.ok()?;
             Some(lock(&self.last_report).insert(report).master.clone())
         });
-        self.handle.within(timeout, refresh).await?
+        self.handle.timeout_while_driven(timeout, refresh).await?
     }
 
     /// Connects to a sentinel, subscribes to failover announcements if permitted, and queries the master's address.

@@ -64,7 +64,7 @@ struct ParkedTime {
     /// Set by [`Executor::park`], and cleared by [`Executor::unpark`].
     parked_at: Option<Instant>,
     /// The total duration of all completed parks and recorded stalls.
-    unattended: Duration,
+    total: Duration,
 }
 
 #[derive(Default)]
@@ -128,12 +128,12 @@ impl Handle {
 
     /// Returns the result of `work`, or `None` if `work` takes longer than `allowed`. Time during which the executor
     /// was not driven is excluded, because a handshake cannot make progress then.
-    pub async fn within<T>(&self, allowed: Duration, work: impl Future<Output = T> + Unpin) -> Option<T> {
+    pub async fn timeout_while_driven<T>(&self, allowed: Duration, work: impl Future<Output = T> + Unpin) -> Option<T> {
         let start = self.now();
-        let absent = self.unattended();
+        let absent = self.undriven_time();
         let mut work = work;
         loop {
-            let deadline = start.after(allowed.saturating_add(self.unattended().saturating_sub(absent)));
+            let deadline = start.after(allowed.saturating_add(self.undriven_time().saturating_sub(absent)));
             if self.now() >= deadline {
                 return None;
             }
@@ -148,8 +148,8 @@ impl Handle {
     /// A handshake takes several round trips and cannot make progress during that time, so the time must not count
     /// against the server.
     #[must_use]
-    pub fn unattended(&self) -> Duration {
-        lock(&self.0.parked_time).unattended
+    pub fn undriven_time(&self) -> Duration {
+        lock(&self.0.parked_time).total
     }
 
     /// Enables remote wake-ups: from now on, waking a task from another thread also wakes the host.
@@ -341,7 +341,7 @@ impl Executor {
     pub fn unpark(&self) {
         let mut parked_time = lock(&self.handle.0.parked_time);
         if let Some(parked_at) = parked_time.parked_at.take() {
-            parked_time.unattended += self.handle.now().since(parked_at);
+            parked_time.total += self.handle.now().since(parked_at);
         }
     }
 
@@ -358,7 +358,7 @@ impl Executor {
 
     /// Records that the executor was not driven for `absent`, even though it was not parked.
     pub fn record_stall(&self, absent: Duration) {
-        lock(&self.handle.0.parked_time).unattended += absent;
+        lock(&self.handle.0.parked_time).total += absent;
     }
 
     /// Returns what the tasks are waiting for. The host calls this immediately before waiting. If another thread has
@@ -489,7 +489,11 @@ mod tests {
     fn timeout_excludes_parked_time() {
         let (mut executor, time) = executor();
         let handle = executor.handle.clone();
-        let mut result = start(&mut executor, async move { handle.within(SECOND, std::future::pending::<()>()).await });
+        let mut result =
+            start(
+                &mut executor,
+                async move { handle.timeout_while_driven(SECOND, std::future::pending::<()>()).await },
+            );
         executor.park();
         time.pass(5000);
         executor.unpark();
