@@ -114,7 +114,7 @@ pub fn wait_once<E>(
 /// `wait` returns whether a source became ready. A signal that arrives just before a wait does not interrupt that wait,
 /// so `look` is called to check for signals whenever a wait turns out to be long, and periodically between short waits.
 /// `longest` caps the duration of a long wait.
-pub fn attentive<E>(
+pub fn with_signal_checks<E>(
     longest: Duration,
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<bool, E>,
     mut look: impl FnMut() -> Result<(), E>,
@@ -139,7 +139,7 @@ pub fn attentive<E>(
 ///
 /// With no sources, a thread that does not receive signals is parked instead, and woken by its [`host_waker`].
 pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
-    if !sources.is_empty() || os::is_signalled() {
+    if !sources.is_empty() || os::receives_signals() {
         return poll_then(sources, timeout, || ());
     }
     let end = BootClock.now().after(timeout);
@@ -156,7 +156,7 @@ pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
 #[must_use]
 pub fn host_waker() -> Option<HostWaker> {
     let thread = thread::current();
-    (!os::is_signalled()).then(|| Arc::new(move || thread.unpark()) as HostWaker)
+    (!os::receives_signals()).then(|| Arc::new(move || thread.unpark()) as HostWaker)
 }
 
 /// Waits like [`poll`], but never parks the thread. Calls `woke` after the wait, before marking the sources as ready.
@@ -198,7 +198,7 @@ mod tests {
             send.take().expect("should not wait again once there is a result").send(()).unwrap();
             Ok::<_, ()>(false)
         };
-        let ended = run(&mut session, getpid(), |_, _| receiver, attentive(Duration::MAX, wait, || Ok(())));
+        let ended = run(&mut session, getpid(), |_, _| receiver, with_signal_checks(Duration::MAX, wait, || Ok(())));
         assert!(matches!(ended, Completion::Finished(Ok(()))));
     }
 

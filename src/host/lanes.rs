@@ -67,12 +67,12 @@ impl ProcessPool {
         {
             return ended;
         }
-        self.perform(Some(&lock_state.key), reply_timeout, host_waker, operation, wait)
+        self.run_operation(Some(&lock_state.key), reply_timeout, host_waker, operation, wait)
     }
 
     /// Runs an operation on the calling thread, like `ProcessPool::try_run`. Falls back to the driver if active threads
     /// already use too many descriptors or connections.
-    pub fn perform<T, E, F>(
+    pub fn run_operation<T, E, F>(
         self: &Arc<Self>,
         key: Option<&[u8]>,
         reply_timeout: Duration,
@@ -93,7 +93,7 @@ impl ProcessPool {
     ///
     /// That session must have remote wake-ups enabled. The future resolves to `None` if the driver cannot be started or
     /// panicked.
-    pub fn share<T, F, O>(self: &Arc<Self>, operation: O, cancel: Cancel) -> BoxFuture<'static, Option<T>>
+    pub fn forward_to_driver<T, F, O>(self: &Arc<Self>, operation: O, cancel: Cancel) -> BoxFuture<'static, Option<T>>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,

@@ -66,13 +66,13 @@ pub struct SharedPool {
 impl SharedPool {
     /// Returns the cached pool for these masters, creating one if this process has none.
     #[must_use]
-    pub fn of(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Self {
+    pub fn cached(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Self {
         Self::new(CACHE.current().get(endpoints, guards))
     }
 
     /// Creates a private pool that bypasses the cache.
     #[must_use]
-    pub fn alone(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Self {
+    pub fn private(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Self {
         Self::new(Arc::new(OpenPool(Arc::new(Pool::new(endpoints, guards)))))
     }
 
@@ -116,13 +116,13 @@ pub fn close_all_unused() {
 
 /// Clears the cache inherited from the parent. Call this in the child, right after a fork. Inherited managers keep
 /// their pools.
-pub fn forget_parents() {
+pub fn clear_inherited() {
     // A mutex that another thread held at the time of the fork can never be locked in this process.
     CACHE.before().filter_map(|cache| cache.0.try_lock().ok()).for_each(|mut list| list.clear());
 }
 
 /// Empties the cache, so that new managers do not share pools with existing ones.
-pub fn forget_all() {
+pub fn clear() {
     let all = std::mem::take(&mut *lock(&CACHE.current().0));
     drop(all); // outside the mutex, because this closes connections and may call into Python
 }

@@ -116,7 +116,7 @@ fn concurrent_callers_get_own_results() {
         for caller in callers {
             caller.join().unwrap();
         }
-        driver.finish(LONG);
+        driver.shut_down(LONG);
     });
 }
 
@@ -133,12 +133,12 @@ fn driver_survives_concurrent_forks_and_calls() {
         };
         let forks = [fork(), fork()];
         call(&driver, &pool, 1);
-        driver.finish(LONG);
+        driver.shut_down(LONG);
         for fork in forks {
             fork.join().unwrap();
         }
         call(&driver, &pool, 2);
-        driver.finish(LONG);
+        driver.shut_down(LONG);
     });
 }
 
@@ -147,14 +147,14 @@ fn call_during_fork_restarts_driver() {
     explore(|| {
         let (driver, pool) = (Arc::<Driver>::default(), pool());
         call(&driver, &pool, 1);
-        driver.finish(LONG);
+        driver.shut_down(LONG);
         let forking = Arc::clone(&driver);
         let fork = thread::spawn(move || {
             forking.pause();
             forking.resume().unwrap();
         });
         call(&driver, &pool, 2);
-        driver.finish(LONG);
+        driver.shut_down(LONG);
         fork.join().unwrap();
     });
 }

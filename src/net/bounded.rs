@@ -45,7 +45,7 @@ impl Outstanding {
     }
 
     /// Returns whether no messages are expected.
-    pub(crate) fn is_none(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.load(Ordering::Relaxed) == 0
     }
 

@@ -66,7 +66,7 @@ pub fn max_descriptors() -> u64 {
 /// Python handles signals on the main thread. On platforms where the main thread cannot be identified, this returns
 /// `true` for every thread.
 #[must_use]
-pub fn is_signalled() -> bool {
+pub fn receives_signals() -> bool {
     #[cfg(target_os = "linux")]
     return rustix::thread::gettid() == rustix::process::getpid();
     #[cfg(not(target_os = "linux"))]

@@ -42,7 +42,7 @@ pub const fn max_descriptors() -> u64 {
 /// Returns `false`, because signals never interrupt a wait on Windows. Ctrl-C is handled on a new thread, which only
 /// sets a flag for the Python interpreter.
 #[must_use]
-pub const fn is_signalled() -> bool {
+pub const fn receives_signals() -> bool {
     false
 }
 

@@ -104,12 +104,12 @@ impl<'a> Caller<'a> {
     }
 
     /// Returns a wait function for a thread that has released the GIL. A signal interrupts the wait, and the handlers
-    /// run immediately. See [`blocking::attentive`] for signals that arrive just before the wait.
+    /// run immediately. See [`blocking::with_signal_checks`] for signals that arrive just before the wait.
     pub(super) fn detached_wait(self) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
         let needs_checks = cfg!(windows) && IMPORTER.get() == Some(&thread::current().id());
         let longest = if needs_checks { SIGNAL_CHECK_INTERVAL } else { Duration::MAX };
         // After a long wait, check that the interpreter still exists before returning to Python.
-        chained(blocking::attentive(
+        chained(blocking::with_signal_checks(
             longest,
             move |sources, timeout| self.wait(sources, timeout),
             move || self.check_detached(),

@@ -76,7 +76,7 @@ impl Client {
         finished(if waits {
             pool.wait_for_lock(blocking::host_waker, work, wait)
         } else {
-            pool.perform(None, Duration::ZERO, blocking::host_waker, work, wait)
+            pool.run_operation(None, Duration::ZERO, blocking::host_waker, work, wait)
         })
     }
 
@@ -115,7 +115,7 @@ fn main() {
     lock_and_unlock(&client);
     wait_in_turn(&client);
     renew(&client);
-    driver::finish(Duration::from_secs(1));
+    driver::shut_down(Duration::from_secs(1));
 }
 
 fn lock_and_unlock(client: &Client) {

@@ -19,10 +19,10 @@ pub trait SessionSource: Send + Sync {
 
     /// Lends the idle session that is still waiting for a reply about the lock value `key`, if there is one. A release
     /// sent through another session could overtake the `SET` that acquires the lock.
-    fn lend_awaiting(&self, key: &[u8]) -> Option<Session>;
+    fn check_out_awaiting(&self, key: &[u8]) -> Option<Session>;
 
     /// Returns an idle session to the pool.
-    fn take_back(self: Arc<Self>, session: Session);
+    fn check_in(self: Arc<Self>, session: Session);
 
     /// Returns whether the pool is closed, in which case idle sessions must be closed too.
     fn is_closed(&self) -> bool;

@@ -105,8 +105,8 @@ pub fn release_grant(pool: Arc<dyn SessionSource>, lock_state: Arc<LockState>) {
 ///
 /// Cancels all waits for locks, releases the leases that are being renewed or were given up, and sends pending
 /// backfills and releases. Blocks for at most `reply_timeout` per reply, and at most five times that in total.
-pub fn finish(reply_timeout: Duration) {
-    current().finish(reply_timeout);
+pub fn shut_down(reply_timeout: Duration) {
+    current().shut_down(reply_timeout);
 }
 
 /// Stops the driver thread before a fork. Unfinished work is kept until [`resume`].
@@ -128,7 +128,7 @@ pub fn resume() -> io::Result<()> {
 }
 
 /// Closes the connections inherited from the parent's driver. Call this in the child, right after a fork.
-pub fn forget_parents() {
+pub fn close_inherited() {
     DRIVERS.before().for_each(|driver| driver.close_inherited());
 }
 

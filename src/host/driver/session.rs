@@ -124,7 +124,7 @@ impl DriverSession {
     }
 
     /// Cancels all waits, and returns a release job for each lease whose release has not finished.
-    pub(super) fn finish(&mut self) -> Vec<Job> {
+    pub(super) fn shut_down(&mut self) -> Vec<Job> {
         self.cancel_all.notify_waiters();
         let leases = std::mem::take(&mut self.leases).into_iter().filter_map(|lease| lease.upgrade());
         let release = |lease| Job { pool: Arc::clone(&self.pool), kind: JobKind::Release(lease) };

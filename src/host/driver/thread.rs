@@ -189,7 +189,7 @@ impl Driver {
         if mailbox.left.is_some() { self.start(&mut mailbox) } else { Ok(()) }
     }
 
-    pub(in crate::host) fn finish(&self, reply_timeout: Duration) {
+    pub(in crate::host) fn shut_down(&self, reply_timeout: Duration) {
         let mut mailbox = lock(&self.mailbox);
         if !mailbox.is_in_use() {
             return;
@@ -307,7 +307,7 @@ impl DriverThread {
         if is_asked {
             // An operation can only be canceled once it has started.
             self.sessions.iter_mut().for_each(DriverSession::turn);
-            for job in self.sessions.iter_mut().flat_map(DriverSession::finish).collect::<Vec<_>>() {
+            for job in self.sessions.iter_mut().flat_map(DriverSession::shut_down).collect::<Vec<_>>() {
                 self.begin(job);
             }
         }
@@ -327,7 +327,7 @@ impl DriverThread {
                 renewal.is_renewed = true;
                 None
             }
-            JobKind::Release(lease) => pool.lend_awaiting(&lease.lock_state().key),
+            JobKind::Release(lease) => pool.check_out_awaiting(&lease.lock_state().key),
             JobKind::Flush(session) => session.take(),
             JobKind::Run(..) | JobKind::EnsureRelease(..) | JobKind::Later(..) | JobKind::Repair => None,
         };
@@ -350,7 +350,7 @@ impl DriverThread {
             if driven.try_continue(now, is_finishing) {
                 self.sessions.push(driven);
             } else if driven.is_lent {
-                driven.pool.take_back(driven.session);
+                driven.pool.check_in(driven.session);
             }
         }
         if is_finishing {
@@ -627,15 +627,15 @@ mod tests {
     }
 
     #[test]
-    fn finish_stops_sleeping_thread() {
+    fn shut_down_stops_sleeping_thread() {
         let driver = Arc::new(Driver::default());
-        driver.finish(LONG); // returns immediately, because no thread is running
+        driver.shut_down(LONG); // returns immediately, because no thread is running
         let (lease, _heard) = lease(600_000, || ());
         renew(&driver, &lease);
         while lock(&driver.mailbox).wakes_at < BootClock.now() {
             thread::yield_now(); // let the thread fall asleep, so that the very first wake-up is tested
         }
-        driver.finish(LONG);
+        driver.shut_down(LONG);
         wait_for_end(&driver);
     }
 }
