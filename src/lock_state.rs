@@ -64,11 +64,11 @@ pub struct Status {
     /// How many times a release has begun. Losing a lease also counts as a release.
     pub releases: usize,
     /// When the lock stops being valid. `None` until a quorum has granted or extended the lock.
-    pub until: Option<Instant>,
+    pub valid_until: Option<Instant>,
     /// When a quorum last confirmed the lock.
     pub confirmed_at: Instant,
     /// When `min_hold` ends. A release before this instant leaves the resources locked until then.
-    pub taken_until: Instant,
+    pub min_hold_until: Instant,
 }
 
 /// The phase of a lock, which only advances in declaration order.
@@ -83,14 +83,19 @@ enum Phase {
 /// An event that changes a [`Status`].
 #[derive(Debug, Clone, Copy)]
 pub enum LockEvent {
-    /// A quorum confirmed the lock at the first instant. The lock is valid until at least the second.
-    Confirmed(Instant, Instant),
+    /// A quorum confirmed the lock.
+    Confirmed {
+        /// When the quorum's replies were counted.
+        at: Instant,
+        /// The lock is valid until at least this instant.
+        valid_until: Instant,
+    },
     /// The lock is valid until at least this instant.
     Extended(Instant),
     /// A quorum no longer has the lock, possibly because another process released it.
     Lost,
     /// From now on, a release leaves the resources locked until this instant.
-    TakenUntil(Instant),
+    MinHoldUntil(Instant),
     /// A release is starting.
     ReleaseBegun,
     /// The lock value is about to be reused for another lock, so no more releases may be sent for this one.
@@ -137,7 +142,7 @@ enum Presence {
 /// out the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {
-    Counted,
+    ReliedOn,
     Withdrawn,
 }
 
@@ -147,7 +152,7 @@ pub enum MasterEvent {
     /// An acquire command is about to be sent. Rejected if the lock is lost or a release has begun.
     Sent,
     /// An acquire command was answered, or never will be.
-    Answered,
+    Completed,
     /// The master granted the lock. Rejected after `Withdrawn`.
     Granted,
     /// The master extended the lock, and the holder will rely on that extension. Rejected after `Withdrawn`.
@@ -241,20 +246,23 @@ impl Status {
     /// Returns how long a release sent at `now` must leave the resources locked, in milliseconds, rounded up.
     #[must_use]
     pub fn min_hold_left_ms(&self, now: Instant) -> u64 {
-        u64::try_from(self.taken_until.since(now).as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
+        u64::try_from(self.min_hold_until.since(now).as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
     }
 
     fn apply(&mut self, event: LockEvent) {
         match event {
-            LockEvent::Confirmed(now, until) => (self.confirmed_at, self.until) = (now, self.until.max(Some(until))),
-            LockEvent::Extended(until) => self.until = self.until.max(Some(until)),
+            LockEvent::Confirmed { at, valid_until } => {
+                self.confirmed_at = at;
+                self.valid_until = self.valid_until.max(Some(valid_until));
+            }
+            LockEvent::Extended(until) => self.valid_until = self.valid_until.max(Some(until)),
             LockEvent::Lost => self.phase = self.phase.max(Phase::Lost),
             LockEvent::ReleaseBegun => {
                 self.phase = Phase::Releasing;
                 self.has_withdrawal = false;
                 self.releases += 1;
             }
-            LockEvent::TakenUntil(until) => self.taken_until = until,
+            LockEvent::MinHoldUntil(until) => self.min_hold_until = until,
             LockEvent::Superseded => self.is_superseded = true,
         }
     }
@@ -275,7 +283,7 @@ impl MasterState {
 
     /// Returns whether the lock was, or may have been, sent to the master.
     #[must_use]
-    pub const fn was_asked(&self) -> bool {
+    pub const fn was_sent(&self) -> bool {
         !self.is_untouched
     }
 
@@ -289,7 +297,7 @@ impl MasterState {
     /// Returns whether a release might still find the lock on the master.
     #[must_use]
     pub fn needs_release(&self) -> bool {
-        self.was_asked() && !self.is_released()
+        self.was_sent() && !self.is_released()
     }
 
     /// Returns whether the master is expected to have the lock: the last reply showed the lock, and this client has not
@@ -301,8 +309,8 @@ impl MasterState {
 
     /// Returns whether the holder relies on the lock on this master. If so, only the holder's own release may be sent.
     #[must_use]
-    pub fn is_counted(&self) -> bool {
-        self.decision == Some(Decision::Counted)
+    pub fn is_relied_on(&self) -> bool {
+        self.decision == Some(Decision::ReliedOn)
     }
 
     fn is_withdrawn(&self) -> bool {
@@ -324,7 +332,7 @@ impl MasterState {
     /// Returns whether `event` is valid in the current state. An invalid event is a bug in the engine.
     fn is_legal(&self, event: MasterEvent, status: &Status) -> bool {
         match event {
-            MasterEvent::Answered => self.unanswered > 0,
+            MasterEvent::Completed => self.unanswered > 0,
             MasterEvent::Granted => !self.is_untouched,
             MasterEvent::RepairEnded(need) => self.queued_repairs[need as usize],
             MasterEvent::Released => status.is_over(),
@@ -340,14 +348,14 @@ impl MasterState {
                 self.is_untouched = false;
                 self.unanswered += 1;
             }
-            MasterEvent::Answered => self.unanswered -= 1,
+            MasterEvent::Completed => self.unanswered -= 1,
             MasterEvent::Granted if self.is_withdrawn() => return false,
             MasterEvent::Granted | MasterEvent::Found => self.presence = Presence::Present,
             MasterEvent::Extended => {
                 self.presence = Presence::Present;
-                return *self.decision.get_or_insert(Decision::Counted) == Decision::Counted;
+                return *self.decision.get_or_insert(Decision::ReliedOn) == Decision::ReliedOn;
             }
-            MasterEvent::Withdrawn if self.decision == Some(Decision::Counted) => return false,
+            MasterEvent::Withdrawn if self.decision == Some(Decision::ReliedOn) => return false,
             MasterEvent::Withdrawn => {
                 self.decision = Some(Decision::Withdrawn);
                 status.has_withdrawal = !status.is_releasing();
@@ -355,7 +363,7 @@ impl MasterState {
             MasterEvent::Unconfirmed => self.presence = Presence::Unknown,
             MasterEvent::Missing => {
                 self.presence = Presence::Unknown;
-                self.decision.take_if(|decision| *decision == Decision::Counted);
+                self.decision.take_if(|decision| *decision == Decision::ReliedOn);
             }
             MasterEvent::RepairQueued(need) => {
                 return !std::mem::replace(&mut self.queued_repairs[need as usize], true);
@@ -382,7 +390,7 @@ impl LockState {
     #[must_use]
     pub fn new(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         let initial = MasterState { is_untouched: true, ..MasterState::default() };
-        Self { state: Mutex::new(State { initial, ..State::default() }), ..Self::of_key(resources, key, script) }
+        Self { state: Mutex::new(State { initial, ..State::default() }), ..Self::from_value(resources, key, script) }
     }
 
     /// Ties the lock to `pool`. The lock must then only be sent to that pool's masters.
@@ -394,24 +402,24 @@ impl LockState {
     /// Returns the state of this lock on the masters of `pool`.
     ///
     /// If the lock was sent to a different pool, because the caller changed the list of masters, the per-master state
-    /// does not apply, and this is equivalent to [`Self::by_key`].
+    /// does not apply, and this is equivalent to [`Self::without_history`].
     #[must_use]
-    pub fn seen_from(self: &Arc<Self>, pool: PoolId) -> Arc<Self> {
+    pub fn for_pool(self: &Arc<Self>, pool: PoolId) -> Arc<Self> {
         if self.pool.is_none_or(|own| own == pool) {
             return Arc::clone(self);
         }
-        self.by_key()
+        self.without_history()
     }
 
     /// Returns a copy with the same resources, lock value and script, but no knowledge of any master.
     #[must_use]
-    pub fn by_key(&self) -> Arc<Self> {
-        Arc::new(Self::of_key(self.resources.clone(), self.key.clone(), Arc::clone(&self.script)))
+    pub fn without_history(&self) -> Arc<Self> {
+        Arc::new(Self::from_value(self.resources.clone(), self.key.clone(), Arc::clone(&self.script)))
     }
 
     /// Creates the state of a lock for which only the lock value is known. Any master may have the lock.
     #[must_use]
-    pub fn of_key(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
+    pub fn from_value(resources: Vec<Vec<u8>>, key: Vec<u8>, script: Arc<UnlockScript>) -> Self {
         let state = Mutex::default();
         let mode = Mode::of(&key);
         Self { resources, key, has_custom_key: false, mode, script, pool: None, state, release_progress: Notify::new() }
@@ -420,7 +428,7 @@ impl LockState {
     /// Returns whether `other` is the same lock. Comparing lock values is not enough, because a caller may use one
     /// value for several locks.
     #[must_use]
-    pub fn is(&self, other: &Self) -> bool {
+    pub fn is_same_lock(&self, other: &Self) -> bool {
         // Compare the resources last, because there may be thousands.
         std::ptr::eq(self, other) || self.key == other.key && self.resources == other.resources
     }
@@ -517,7 +525,7 @@ impl LockState {
 
     /// Returns the combined reply of `master` to all sessions' releases, or `None` if the release is unconfirmed.
     #[must_use]
-    pub fn release_answer(&self, master: usize) -> Option<Release> {
+    pub fn release_reply(&self, master: usize) -> Option<Release> {
         self.with_deletions(master, |at, deletions| {
             let was_found = deletions.iter().all(Deletion::was_found);
             at.is_released().then_some(if was_found { Release::Released } else { Release::Absent })
@@ -581,7 +589,7 @@ mod tests {
     #[test]
     fn out_of_order_events_are_illegal() {
         let lock_state = after(&[]);
-        for event in [Answered, Granted, RepairEnded(Need::Lock), Released] {
+        for event in [Completed, Granted, RepairEnded(Need::Lock), Released] {
             assert!(!lock_state.at(1).is_legal(event, &lock_state.status()), "{event:?}");
         }
     }
@@ -595,19 +603,19 @@ mod tests {
 
     #[test]
     fn tracks_commands_sent_per_master() {
-        let lock_state = after(&[Sent, Sent, Answered]);
+        let lock_state = after(&[Sent, Sent, Completed]);
         let states = [0, 1, 2].map(|master| (lock_state.at(master).is_untouched, lock_state.at(master).unanswered));
         assert_eq!(states, [(true, 0), (false, 1), (true, 0)]);
-        assert!(!LockState::of_key(Vec::new(), Vec::new(), Arc::default()).at(0).is_untouched);
+        assert!(!LockState::from_value(Vec::new(), Vec::new(), Arc::default()).at(0).is_untouched);
     }
 
     #[test]
     fn master_state_is_per_pool() {
         let lock_state = Arc::new(LockState::new(Vec::new(), b"key".to_vec(), Arc::default()).in_pool(PoolId(1)));
         assert!(
-            lock_state.seen_from(PoolId(1)).at(0).is_untouched && !lock_state.seen_from(PoolId(2)).at(0).is_untouched
+            lock_state.for_pool(PoolId(1)).at(0).is_untouched && !lock_state.for_pool(PoolId(2)).at(0).is_untouched
         );
-        assert!(lock_state.seen_from(PoolId(2)).is(&lock_state));
+        assert!(lock_state.for_pool(PoolId(2)).is_same_lock(&lock_state));
     }
 
     #[test]
@@ -625,7 +633,7 @@ mod tests {
             (Absent, 1, Some(Unknown), Ownership::Lost),
             (Absent, 1, None, Ownership::Lost),
         ] {
-            let lock_state = LockState::of_key(vec![b"a".to_vec(), b"b".to_vec()], Vec::new(), Arc::default());
+            let lock_state = LockState::from_value(vec![b"a".to_vec(), b"b".to_vec()], Vec::new(), Arc::default());
             lock_state.begin_delete(0, resource);
             lock_state.begin_delete(0, 0);
             lock_state.end_delete(0, 0, first);
@@ -645,7 +653,7 @@ mod tests {
             (true, false, false, Ownership::Unknown),
             (false, true, true, Ownership::Unknown),
         ] {
-            let lock_state = LockState::of_key(vec![b"a".to_vec()], Vec::new(), Arc::default());
+            let lock_state = LockState::from_value(vec![b"a".to_vec()], Vec::new(), Arc::default());
             if is_deleting {
                 lock_state.begin_delete(0, 0);
             }
@@ -664,9 +672,11 @@ mod tests {
             LockState::new(resources, key.into(), Arc::default())
         };
         let ours = lock_state("key", &["a", "b"]);
-        assert!(ours.is(&lock_state("key", &["a", "b"])) && ours.overlaps(&lock_state("key", &["b", "c"])));
-        assert!(!ours.is(&lock_state("key", &["b", "c"])) && !ours.overlaps(&lock_state("key", &["c"])));
-        assert!(!ours.is(&lock_state("other", &["a", "b"])) && !ours.overlaps(&lock_state("other", &["a", "b"])));
+        assert!(ours.is_same_lock(&lock_state("key", &["a", "b"])) && ours.overlaps(&lock_state("key", &["b", "c"])));
+        assert!(!ours.is_same_lock(&lock_state("key", &["b", "c"])) && !ours.overlaps(&lock_state("key", &["c"])));
+        assert!(
+            !ours.is_same_lock(&lock_state("other", &["a", "b"])) && !ours.overlaps(&lock_state("other", &["a", "b"]))
+        );
     }
 
     #[test]
@@ -688,14 +698,14 @@ mod tests {
     fn extension_never_shortens_validity() {
         let (lock_state, at) = (after(&[]), |seconds| Instant::from_zero(Duration::from_secs(seconds)));
         for (event, confirmed_at, until) in [
-            (LockEvent::Confirmed(at(1), at(10)), 1, 10),
+            (LockEvent::Confirmed { at: at(1), valid_until: at(10) }, 1, 10),
             (LockEvent::Extended(at(5)), 1, 10),
-            (LockEvent::Confirmed(at(2), at(5)), 2, 10),
+            (LockEvent::Confirmed { at: at(2), valid_until: at(5) }, 2, 10),
             (LockEvent::Extended(at(20)), 2, 20),
         ] {
             lock_state.apply(event);
             assert_eq!(
-                (lock_state.status().confirmed_at, lock_state.status().until),
+                (lock_state.status().confirmed_at, lock_state.status().valid_until),
                 (at(confirmed_at), Some(at(until)))
             );
         }

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use redis::Value;
 
 use crate::clock::Instant;
-use crate::engine::exchange::{MAX_AT_ONCE, for_each_index};
+use crate::engine::exchange::{MAX_CONCURRENCY, for_each_index};
 use crate::error::Error;
 use crate::lock_state::{DeleteResult, LockState, MasterEvent};
 use crate::master::connection::Connection;
@@ -40,26 +40,26 @@ pub(super) async fn delete(
             connection.record_release(lock_state);
             lock_state.begin_delete(index, number);
             send(connection, lock_state, resource, master.now()).map(move |sent| {
-                let reply = sent.map(|reply| reply.and_then(|value| script::read(value, script::release)));
+                let reply = sent.map(|reply| reply.and_then(|value| script::parse(value, script::parse_release)));
                 lock_state.end_delete(index, number, result_of(&reply));
                 reply
             })
         };
         Ok(master.call(purpose, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
     };
-    let answers: Result<Vec<Release>, Error> =
-        for_each_index(lock_state.resources.len(), MAX_AT_ONCE, delete_one).await.into_iter().collect();
-    let answer = answers.map(|all| if all.contains(&Release::Absent) { Release::Absent } else { Release::Released });
+    let replies: Result<Vec<Release>, Error> =
+        for_each_index(lock_state.resources.len(), MAX_CONCURRENCY, delete_one).await.into_iter().collect();
+    let reply = replies.map(|all| if all.contains(&Release::Absent) { Release::Absent } else { Release::Released });
     // A successful delete overrides the earlier read, which may have gone to a lagging replica. Only a custom script or
     // client can report a false success.
-    if answer == Ok(Release::Released) && !lock_state.script.is_custom() && !master.is_delegated() {
+    if reply == Ok(Release::Released) && !lock_state.script.is_custom() && !master.is_delegated() {
         lock_state.record_read(index, true);
     }
-    master.log_reply("release", lock_state, answer.as_ref());
-    if answer.is_ok() {
+    master.log_reply("release", lock_state, reply.as_ref());
+    if reply.is_ok() {
         lock_state.apply_at(index, MasterEvent::Released);
     }
-    answer
+    reply
 }
 
 /// Runs [`delete`] for a waiting caller, retrying after the errors that `retry_on` selects.
@@ -72,19 +72,19 @@ pub(super) async fn delete_with_retries(
 ) -> Result<Release, Error> {
     let until = handle.now().after(RELEASE_TIMEOUT);
     loop {
-        let answer = delete(&master, &lock_state, index, Purpose::Release).await;
-        if retry_on != RetryOn::Nothing && answer.as_ref().is_err_and(Error::is_read_only) {
+        let reply = delete(&master, &lock_state, index, Purpose::Release).await;
+        if retry_on != RetryOn::Nothing && reply.as_ref().is_err_and(Error::is_read_only) {
             retry_on = RetryOn::Failure;
             lock_state.apply_at(index, MasterEvent::Demoted);
         }
-        if answer == Err(Error::Timeout) {
+        if reply == Err(Error::Timeout) {
             if master.is_connecting() {
                 handle.spawn(async move { _ = delete(&master, &lock_state, index, Purpose::ReleaseLater).await });
             }
-            return answer;
+            return reply;
         }
-        if retry_on != RetryOn::Failure || !may_succeed_later(&answer) || handle.now().after(RETRY_PAUSE) >= until {
-            return answer;
+        if retry_on != RetryOn::Failure || !may_succeed_later(&reply) || handle.now().after(RETRY_PAUSE) >= until {
+            return reply;
         }
         handle.sleep(RETRY_PAUSE).await;
     }
@@ -92,8 +92,8 @@ pub(super) async fn delete_with_retries(
 
 /// Returns whether a release is worth retrying, because the command may not have reached the master or was not executed
 /// yet.
-pub(super) fn may_succeed_later(answer: &Result<Release, Error>) -> bool {
-    match answer {
+pub(super) fn may_succeed_later(reply: &Result<Release, Error>) -> bool {
+    match reply {
         Ok(_) | Err(Error::NotSent | Error::UnsupportedTls(_)) => false,
         Err(error @ Error::Reply(_)) => !error.is_denial() && !error.is_wrong_type(),
         Err(_) => true,

@@ -13,7 +13,7 @@ use futures_util::{FutureExt, StreamExt, stream};
 use rand::seq::SliceRandom;
 
 use crate::engine::Masters;
-use crate::engine::exchange::MAX_AT_ONCE;
+use crate::engine::exchange::MAX_CONCURRENCY;
 use crate::engine::fanout::Fanout;
 use crate::engine::read::{self, Tracking};
 use crate::engine::request::Request;
@@ -75,7 +75,7 @@ async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> 
     let mut failure = None;
     let read = |(index, key)| read::one(&master, key, Tracking::Off, &handle).map(move |status| (index, status));
     let mut statuses =
-        stream::iter(keys.iter().copied().enumerate().map(read).collect::<Vec<_>>()).buffer_unordered(MAX_AT_ONCE);
+        stream::iter(keys.iter().copied().enumerate().map(read).collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENCY);
     let mut held = vec![true; keys.len()];
     let mut end = handle.sleep(Duration::MAX);
     while let Either::Left((Some((index, status)), _)) = select(statuses.next(), &mut end).await {

@@ -76,7 +76,7 @@ async fn batch(
         let _room = connection.expect_values(BATCH_KIB);
         connection.call(&scan, None).await?
     };
-    let (cursor, names) = match script::read(reply, parse_batch) {
+    let (cursor, names) = match script::parse(reply, parse_batch) {
         Ok(batch) => batch,
         error => return Ok(error),
     };

@@ -28,21 +28,21 @@ use crate::timing::{LONG_HOLD, RELEASE_TIMEOUT};
 /// Callbacks for the events of a lease. They can run on any thread and must not block.
 pub trait Listener: Send + Sync {
     /// Called after each extension attempt, with the result and the time taken.
-    fn asked(&self, was_extended: bool, took: Duration);
+    fn on_extension_attempt(&self, was_extended: bool, took: Duration);
 
     /// Called once when the lease is lost. The implementation must notify the holder.
-    fn lost(&self, reason: Reason);
+    fn on_lost(&self, reason: Reason);
 
     /// Called when the release has finished without detecting a loss.
-    fn released(&self) {}
+    fn on_released(&self) {}
 
     /// Called when a renewal is due but requires a delegate. The implementation must arrange a call to
     /// [`SharedLease::extend`].
-    fn renew(&self, ttl: Ttl);
+    fn on_renewal_due(&self, ttl: Ttl);
 
     /// Called when a pending release requires a delegate. The implementation must arrange a call to
     /// [`SharedLease::release`].
-    fn release(&self) {}
+    fn on_release_due(&self) {}
 
     /// Called when there are new log events about the masters.
     fn on_log_event(&self);
@@ -125,8 +125,8 @@ impl SharedLease {
             _ = self.release_ended.set(());
         }
         match loss {
-            Some(reason) if !was_lost => self.listener.lost(reason),
-            None if is_finished && !was_finished => self.listener.released(),
+            Some(reason) if !was_lost => self.listener.on_lost(reason),
+            None if is_finished && !was_finished => self.listener.on_released(),
             _ => {}
         }
         result
@@ -138,8 +138,8 @@ impl SharedLease {
     }
 
     /// Enables automatic renewal. With `max_hold`, the lease expires at most that long after it was requested.
-    pub fn renew(&self, now: Instant, max_hold: Option<Duration>) {
-        self.with(|state| state.renew(now, max_hold));
+    pub fn start_renewal(&self, now: Instant, max_hold: Option<Duration>) {
+        self.with(|state| state.start_renewal(now, max_hold));
     }
 
     /// Keeps other clients out for at least `min_hold` from `now`, even if the lease is released sooner. The initial
@@ -147,7 +147,7 @@ impl SharedLease {
     ///
     /// Source: `ShedLock`'s `lockAtLeastFor`.
     pub fn set_min_hold(&self, now: Instant, min_hold: Duration) {
-        self.lock_state.apply(LockEvent::TakenUntil(now.after(min_hold)));
+        self.lock_state.apply(LockEvent::MinHoldUntil(now.after(min_hold)));
     }
 
     /// Marks the lease as lost, unless it is already released or lost.
@@ -162,7 +162,7 @@ impl SharedLease {
 
     /// Notifies the listener that a renewal through a delegate is due.
     pub(super) fn notify_of_renewal(&self, ttl: Ttl) {
-        self.listener.renew(ttl);
+        self.listener.on_renewal_due(ttl);
     }
 
     /// Returns `Poll::Ready` if the lease has changed since the last `Poll::Ready`. Only one task may call this method.
@@ -171,8 +171,8 @@ impl SharedLease {
     }
 
     /// Returns the renewal task's next step.
-    pub(super) fn next(&self, now: Instant) -> Step {
-        self.with(|state| state.next(now))
+    pub(super) fn next_step(&self, now: Instant) -> Step {
+        self.with(|state| state.next_step(now))
     }
 
     /// Marks the lease as released locally, without contacting the masters. Returns whether [`Self::release`] still has
@@ -188,7 +188,7 @@ impl SharedLease {
     ///
     /// The lease is marked as lost if replies that arrive before it expires show that no quorum had the lock. A
     /// timeout alone does not count as a loss.
-    pub async fn release(&self, masters: &Masters) -> Option<Vec<release::Answer>> {
+    pub async fn release(&self, masters: &Masters) -> Option<Vec<release::ReleaseReply>> {
         if !self.begin_release(masters.handle().now()) {
             return None;
         }
@@ -198,13 +198,13 @@ impl SharedLease {
         let own = release::release(masters, &self.lock_state, subject).await;
         let ownership = if is_released_by_key { Ownership::Lost } else { known.ownership(masters.len(), self.quorum) };
         self.with(|state| state.end_release(masters.handle().now(), ownership));
-        Some(own.into_iter().enumerate().map(|(index, own)| known.release_answer(index).map_or(own, Ok)).collect())
+        Some(own.into_iter().enumerate().map(|(index, own)| known.release_reply(index).map_or(own, Ok)).collect())
     }
 
     /// Returns whether the lock must be read first, because the replies to the release alone could hide a loss or
     /// report a false one. A custom client may silently resend a release, and a custom script may return anything.
     fn needs_read(&self, masters: &Masters) -> bool {
-        masters.handle().now().since(self.with(|state| state.asked_at())) > LONG_HOLD
+        masters.handle().now().since(self.with(|state| state.sent_at())) > LONG_HOLD
             || self.lock_state.script.is_custom()
             || masters.has_delegated()
     }
@@ -229,7 +229,7 @@ impl SharedLease {
                 (0..masters.len()).for_each(|index| masters.enqueue_release(&self.lock_state, index, true));
             }
         } else if masters.has_delegated() {
-            self.listener.release();
+            self.listener.on_release_due();
         } else {
             self.release(masters).await;
         }
@@ -238,11 +238,11 @@ impl SharedLease {
     /// Checks whether a quorum still has the lease, and marks it as lost if the replies rule that out. Returns
     /// the result and each master's reply.
     pub async fn check(&self, masters: &Masters) -> (Ownership, Vec<Result<bool, Error>>) {
-        let (ownership, answers) = inspect::ownership(masters, &self.lock_state, self.quorum).await;
+        let (ownership, replies) = inspect::ownership(masters, &self.lock_state, self.quorum).await;
         if ownership == Ownership::Lost {
             self.lose(Reason::Expired);
         }
-        (ownership, answers)
+        (ownership, replies)
     }
 
     /// Makes one attempt to ensure that at least `ttl` remains, capped by `max_hold`. Of the possible errors, only
@@ -263,15 +263,15 @@ impl SharedLease {
         };
         let extended = extend::extend(masters, &request).await;
         let now = masters.handle().now();
-        self.listener.asked(extended.is_ok(), now.since(start));
-        let answers = match extended {
+        self.listener.on_extension_attempt(extended.is_ok(), now.since(start));
+        let replies = match extended {
             Ok(extended) => Ok(extended.expires_at),
-            Err(answers) => match extend::failure_reason(&answers, self.quorum) {
+            Err(replies) => match extend::failure_reason(&replies, self.quorum) {
                 Reason::Unavailable => self.extended_meanwhile(start, capped).ok_or(Reason::Unavailable),
                 reason => Err(reason),
             },
         };
-        self.extension_ended(now, ttl, answers)
+        self.extension_ended(now, ttl, replies)
     }
 
     /// Returns the expiry that `ttl` requested, if another extension confirmed after `start` has already reached that
@@ -283,8 +283,8 @@ impl SharedLease {
     }
 
     /// Records the result of an extension: the new expiry, or the reason for the failure.
-    fn extension_ended(&self, now: Instant, ttl: Ttl, answers: Result<Instant, Reason>) -> Result<(), Reason> {
-        let result = self.with(|state| match (state.check(now), answers) {
+    fn extension_ended(&self, now: Instant, ttl: Ttl, replies: Result<Instant, Reason>) -> Result<(), Reason> {
+        let result = self.with(|state| match (state.check(now), replies) {
             (Some(reason), _) => Err(reason),
             (None, Ok(expires_at)) => state.extended(now, ttl, expires_at),
             (None, Err(reason)) => {
@@ -301,7 +301,7 @@ impl SharedLease {
     pub fn advance(&self, now: Instant, time: Duration) {
         self.with(|state| {
             state.advance(time);
-            if let Step::Lose(reason) = state.next(now.min(state.lost_at())) {
+            if let Step::Lose(reason) = state.next_step(now.min(state.lost_at())) {
                 state.lose(reason);
             }
         });
@@ -322,13 +322,13 @@ mod tests {
     struct Losses(Mutex<Vec<Reason>>);
 
     impl Listener for Losses {
-        fn asked(&self, _: bool, _: Duration) {}
+        fn on_extension_attempt(&self, _: bool, _: Duration) {}
 
-        fn lost(&self, reason: Reason) {
+        fn on_lost(&self, reason: Reason) {
             lock(&self.0).push(reason);
         }
 
-        fn renew(&self, _: Ttl) {}
+        fn on_renewal_due(&self, _: Ttl) {}
 
         fn on_log_event(&self) {}
     }
@@ -372,7 +372,7 @@ mod tests {
         let (lease, _) = lease();
         assert_eq!(lease.extended_meanwhile(after(1), TTL), None);
         let expires_at = TTL.expires_at(after(100));
-        lease.lock_state().apply(LockEvent::Confirmed(after(110), expires_at));
+        lease.lock_state().apply(LockEvent::Confirmed { at: after(110), valid_until: expires_at });
         assert_eq!(lease.extension_ended(after(110), TTL, Ok(expires_at)), Ok(()));
         assert_eq!(
             [50, 100, 101].map(|start| lease.extended_meanwhile(after(start), TTL).is_some()),

@@ -270,7 +270,7 @@ impl Delegate for PyDelegate {
 
     fn key(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>> {
         self.post(NO_MASTER, ClientCall::new("key", b"", b"", Vec::new()))
-            .map(|reply| crate::wire::script::holder(reply?))
+            .map(|reply| crate::wire::script::parse_holder(reply?))
             .boxed()
     }
 

@@ -92,7 +92,7 @@ impl Ballot {
 }
 
 /// Parses the reply to either fencing script.
-pub fn reply(reply: Value) -> Result<Reply, Error> {
+pub fn parse_reply(reply: Value) -> Result<Reply, Error> {
     match reply {
         Value::Array(items) => parse(&items),
         _ => None,
@@ -180,8 +180,8 @@ mod tests {
     use super::*;
     use crate::error::ReplyError;
 
-    fn answer(line: &[u8]) -> Result<Reply, Error> {
-        crate::wire::script::read(redis::parse_redis_value(line).unwrap(), reply).map_err(failure_reason)
+    fn parse_line(line: &[u8]) -> Result<Reply, Error> {
+        crate::wire::script::parse(redis::parse_redis_value(line).unwrap(), parse_reply).map_err(failure_reason)
     }
 
     #[test]
@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn replies_keep_full_precision() {
-        let accepted = answer(b"*3\r\n:1\r\n:1\r\n$16\r\n1789000000000001\r\n").unwrap();
+        let accepted = parse_line(b"*3\r\n:1\r\n:1\r\n$16\r\n1789000000000001\r\n").unwrap();
         assert_eq!(accepted, Reply { granted: true, accepted: true, fence: 1_789_000_000_000_001 });
-        let refused = answer(b"*3\r\n:0\r\n:0\r\n$1\r\n7\r\n").unwrap();
+        let refused = parse_line(b"*3\r\n:0\r\n:0\r\n$1\r\n7\r\n").unwrap();
         assert_eq!(refused, Reply { granted: false, accepted: false, fence: 7 });
     }
 
@@ -219,9 +219,9 @@ mod tests {
             b"*3\r\n:1\r\n:1\r\n$2\r\n-7\r\n",
             b"*3\r\n:1\r\n:1\r\n$20\r\n99999999999999999999\r\n",
         ] {
-            assert!(matches!(answer(line), Err(Error::Reply(ReplyError::Unusable(_)))), "{}", line.escape_ascii());
+            assert!(matches!(parse_line(line), Err(Error::Reply(ReplyError::Unusable(_)))), "{}", line.escape_ascii());
         }
-        assert!(matches!(answer(b"-OOM command not allowed\r\n"), Err(Error::Reply(ReplyError::Server(_)))));
+        assert!(matches!(parse_line(b"-OOM command not allowed\r\n"), Err(Error::Reply(ReplyError::Server(_)))));
     }
 
     #[test]
@@ -232,7 +232,7 @@ mod tests {
             "-ERR The user executing the script can't run this command or subcommand script: x\r\n",
             "-ERR ACL failure in script: User fenced has no permissions to run the 'time' command script: x\r\n",
         ] {
-            let error = answer(line.as_bytes()).unwrap_err();
+            let error = parse_line(line.as_bytes()).unwrap_err();
             assert!(matches!(error, Error::Unfenced(_)), "{line}");
             assert!(error.to_string().starts_with("fencing unavailable: "), "{error}");
         }

@@ -25,12 +25,12 @@ impl Mode {
         if key.ends_with(shared::SUFFIX) { Self::Shared } else { Self::Exclusive }
     }
 
-    /// Builds the command that acquires `resource` for `ttl_ms` milliseconds. [`script::grant`] parses the reply.
+    /// Builds the command that acquires `resource` for `ttl_ms` milliseconds. [`script::parse_grant`] parses the reply.
     ///
     /// A reader yields to a writer that has waited at least as long as `waited`. With `None`, the reader ignores
     /// waiting writers.
     #[must_use]
-    pub fn take(self, resource: &[u8], key: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
+    pub fn acquire(self, resource: &[u8], key: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
         match self {
             Self::Exclusive => script::set(resource, key, ttl_ms),
             Self::Shared => Action::Join.command(resource, key, ttl_ms, waited),
@@ -38,7 +38,7 @@ impl Mode {
     }
 
     /// Builds the command that ensures that at least `ttl_ms` milliseconds remain on `resource`, if held with `key`.
-    /// [`script::extension`] parses the reply.
+    /// [`script::parse_extension`] parses the reply.
     #[must_use]
     pub fn extend(self, resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
         match self {
@@ -48,7 +48,7 @@ impl Mode {
     }
 
     /// Builds the command that checks whether `resource` is held with `key`, in which case the reply is `key`.
-    /// [`script::holder`] parses the reply.
+    /// [`script::parse_holder`] parses the reply.
     #[must_use]
     pub fn read(self, resource: &[u8], key: &[u8]) -> Cmd {
         match self {
@@ -57,7 +57,7 @@ impl Mode {
         }
     }
 
-    /// Builds the command that releases `resource`, if held with `key`. [`script::release`] parses the reply.
+    /// Builds the command that releases `resource`, if held with `key`. [`script::parse_release`] parses the reply.
     ///
     /// An exclusive lock stays locked for up to `min_hold_left_ms` more milliseconds. Returns `None` if a plain
     /// [compare-and-delete](script::CompareAndDelete) is enough, because that command depends on the master.

@@ -105,7 +105,7 @@ impl Background for Absent {
         true
     }
 
-    fn drain(&self) {}
+    fn poll_idle_sessions(&self) {}
 }
 
 impl<'a> Harness<'a> {

@@ -11,7 +11,7 @@ use redlock::wire::script::Release;
 const MS: Duration = Duration::from_millis(1);
 
 fn lock_state() -> Arc<LockState> {
-    Arc::new(LockState::of_key(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()))
+    Arc::new(LockState::from_value(vec![b"r".to_vec()], b"key".to_vec(), Arc::default()))
 }
 
 /// Creates a harness whose masters do not respond to the handshake automatically.
@@ -68,7 +68,7 @@ fn grant_during_reconnect_is_kept() {
 fn connection_opened_before_last_reply_carries_release() {
     let mut harness = silent(2);
     let (lock_state, now) = (lock_state(), harness.session.handle().now());
-    lock_state.apply(LockEvent::Confirmed(now, now.after(1000 * MS)));
+    lock_state.apply(LockEvent::Confirmed { at: now, valid_until: now.after(1000 * MS) });
     let mut result =
         harness.session.start(|masters| async move { release(&masters, &lock_state, Subject::Lock).await });
     harness.turn();
@@ -93,7 +93,7 @@ impl Harness<'_> {
     }
 
     /// Acquires a lock on `masters` and starts releasing it. They confirm the release after 2 ms.
-    fn lock_and_release(&mut self, masters: &[usize]) -> oneshot::Receiver<Vec<release::Answer>> {
+    fn lock_and_release(&mut self, masters: &[usize]) -> oneshot::Receiver<Vec<release::ReleaseReply>> {
         let (request, (_keep, cancel)) = (self.request(), oneshot::channel());
         let mut result = self.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
         self.turn();
@@ -143,7 +143,7 @@ impl Background for Noted {
         true
     }
 
-    fn drain(&self) {}
+    fn poll_idle_sessions(&self) {}
 }
 
 #[test]

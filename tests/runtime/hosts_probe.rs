@@ -101,11 +101,11 @@ fn finished<T, E>(completion: Completion<T, E>) -> T {
 struct Holder;
 
 impl Listener for Holder {
-    fn asked(&self, _: bool, _: Duration) {}
-    fn lost(&self, reason: Reason) {
+    fn on_extension_attempt(&self, _: bool, _: Duration) {}
+    fn on_lost(&self, reason: Reason) {
         println!("the lease is lost: {reason:?}");
     }
-    fn renew(&self, _: Ttl) {}
+    fn on_renewal_due(&self, _: Ttl) {}
     fn on_log_event(&self) {}
 }
 
@@ -153,7 +153,7 @@ fn renew(client: &Client) {
     let held = client.acquire("lease", SHORT_TTL, None).expect("the lock should be free");
     let state = Lease::new(SHORT_TTL, held.expires_at);
     let lease = Arc::new(SharedLease::new(held.lock_state, client.quorum, state, Arc::new(Holder)));
-    lease.renew(BootClock.now(), None);
+    lease.start_renewal(BootClock.now(), None);
     driver::renew(client.pool.current().clone(), Arc::clone(&lease)).expect("a thread");
     thread::sleep(SHORT_TTL.duration() * 4);
     assert_eq!(lease.with(|state| state.failure_reason(BootClock.now())), None);

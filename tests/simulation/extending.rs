@@ -199,8 +199,9 @@ impl World {
         // A lost lease stays lost. If the lock was later extended by value, only that value remains.
         let has_only_key = lock_state.status().is_over() && !lease.with(|state| state.has_ended());
         hold.is_plain = !hold.keeps && (self.random.random_bool(0.5) || has_only_key);
-        let by_key =
-            || LockState::of_key(lock_state.resources.clone(), lock_state.key.clone(), Arc::clone(&lock_state.script));
+        let by_key = || {
+            LockState::from_value(lock_state.resources.clone(), lock_state.key.clone(), Arc::clone(&lock_state.script))
+        };
         let lock_state = if hold.is_plain { Arc::new(by_key()) } else { Arc::clone(&lock_state) };
         self.log(|| format!("worker {worker} extends, op {}", hold.op));
         self.record_change(hold.op);
@@ -285,7 +286,7 @@ impl World {
         self.check_duration(extension.worker, extension.began_local, extension.paused_before, bound, "an extension");
         let quorum = quorum::majority(self.nodes.len());
         match &ended {
-            Ended::Plain(Ok(extended)) => self.check_answers(extension, &extended.answers),
+            Ended::Plain(Ok(extended)) => self.check_answers(extension, &extended.replies),
             Ended::Plain(Err(answers)) => {
                 self.check_answers(extension, answers);
                 let said = answers.iter().filter(|answer| matches!(answer, Ok(Said::Taken | Said::Absent))).count();

@@ -260,13 +260,13 @@ struct Client {
 }
 
 impl Listener for Client {
-    fn asked(&self, _: bool, _: Duration) {}
+    fn on_extension_attempt(&self, _: bool, _: Duration) {}
 
-    fn lost(&self, _: Reason) {
+    fn on_lost(&self, _: Reason) {
         self.has_lease.store(false, Ordering::Relaxed);
     }
 
-    fn renew(&self, _: Ttl) {}
+    fn on_renewal_due(&self, _: Ttl) {}
 
     fn on_log_event(&self) {}
 }
@@ -284,8 +284,8 @@ impl Client {
         let held = acquire(&context, &request, canceled.fuse()).await.unwrap();
         self.has_lease.store(true, Ordering::Relaxed);
         let lease = SharedLease::new(held.lock_state, request.quorum, Lease::new(LEASE_TTL, held.expires_at), self);
-        lease.renew(context.handle().now(), None);
-        renew::keep(&context, &lease).await;
+        lease.start_renewal(context.handle().now(), None);
+        renew::run_renewals(&context, &lease).await;
     }
 
     fn role(&self) -> Role {

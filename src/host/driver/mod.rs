@@ -51,7 +51,7 @@ const RELEASE_GRACE: Duration = Duration::from_millis(200);
 /// Returns an error if the driver thread cannot be started.
 pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
     let now = BootClock.now();
-    let due = match lease.with(|state| state.next(now)) {
+    let due = match lease.with(|state| state.next_step(now)) {
         Step::Wait(at) => at,
         Step::Renew(_) | Step::Lose(_) => now,
         Step::Over => return Ok(()),

@@ -10,7 +10,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::clock::Instant;
 use crate::engine::release::{Subject, release};
-use crate::engine::renew::keep;
+use crate::engine::renew::run_renewals;
 use crate::engine::repair;
 use crate::engine::shared_lease::SharedLease;
 use crate::engine::{Masters, Session};
@@ -99,7 +99,7 @@ impl DriverSession {
                 self.leases.push(Arc::downgrade(&renewal.lease));
                 self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|context| async move {
-                    keep(&context, &renewal.lease).await;
+                    run_renewals(&context, &renewal.lease).await;
                     renewal.is_renewed = false;
                     drop((renewal, foreground));
                 });

@@ -413,13 +413,13 @@ mod tests {
     }
 
     impl Listener for Reporter {
-        fn asked(&self, _: bool, _: Duration) {}
+        fn on_extension_attempt(&self, _: bool, _: Duration) {}
 
-        fn lost(&self, _: Reason) {
+        fn on_lost(&self, _: Reason) {
             _ = self.told.send("lost");
         }
 
-        fn renew(&self, _: Ttl) {
+        fn on_renewal_due(&self, _: Ttl) {
             _ = self.told.send("renew");
             (self.on_renewal)();
         }
@@ -433,14 +433,14 @@ mod tests {
         let lock_state = LockState::new(vec![b"r".to_vec()], b"k".to_vec(), Arc::default());
         let (now, ttl) = (BootClock.now(), Ttl { ms: ttl_ms, drift_ms: 2 });
         let mut state = Lease::new(ttl, ttl.expires_at(now));
-        state.renew(now, None);
+        state.start_renewal(now, None);
         (Arc::new(SharedLease::new(Arc::new(lock_state), 1, state, Arc::new(Reporter { told, on_renewal }))), woken)
     }
 
     /// Creates a lease whose renewal is almost due. Expiry is minutes away, so a busy machine cannot affect the test.
     fn due_lease(on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
         let (lease, woken) = lease(600_000, on_renewal);
-        let Step::Wait(due) = lease.with(|state| state.next(BootClock.now())) else { unreachable!() };
+        let Step::Wait(due) = lease.with(|state| state.next_step(BootClock.now())) else { unreachable!() };
         advance_to_just_before(&lease, due);
         (lease, woken)
     }
