@@ -130,8 +130,8 @@ def test_advance_reduces_remaining_time(redlock_servers, manager, result, lease_
 @pytest.fixture
 def _no_polling(monkeypatch):
     """Otherwise, a wait for a loss checks the clock each second."""
-    monkeypatch.setattr("redlock._threads.lease.MAX_WAIT", AN_HOUR)
-    monkeypatch.setattr("redlock._asyncio.lease.MAX_WAIT", AN_HOUR)
+    monkeypatch.setattr("redlock._threads.lease.CHECK_INTERVAL", AN_HOUR)
+    monkeypatch.setattr("redlock._asyncio.lease.CHECK_INTERVAL", AN_HOUR)
 
 
 @pytest.mark.usefixtures("_no_polling")

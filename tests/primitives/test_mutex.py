@@ -172,7 +172,7 @@ def test_forked_child_does_not_inherit_hold(servers, reentrant):
 def is_in_finalizer(frame):
     """Whether Python may ignore an exception here. The lease of an earlier round can be collected at any moment."""
     callers = (each.f_code for each, _ in traceback.walk_stack(frame))
-    return frame.f_code.co_name == "<genexpr>" or Registry._drop.__code__ in callers
+    return frame.f_code.co_name == "<genexpr>" or Registry._on_lease_freed.__code__ in callers
 
 
 @pytest.mark.slow

@@ -634,7 +634,7 @@ def test_reader_self_deadlock_detected_after_other_read(client, pool):
 def test_possible_deadlock_with_reader_is_logged(client, pool, caplog, monkeypatch, side):
     """FastAPI runs a plain dependency and its handler as two callers, so the library cannot see the nesting."""
     monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 0.1)
-    monkeypatch.setattr("redlock._core.registry.MAX_WAIT", 0.05)  # the interval between checks
+    monkeypatch.setattr("redlock._core.registry.CHECK_INTERVAL", 0.05)  # the interval between checks
     lock = client().rwlock("r", timeout=10)
     with lock.read:
         if side == "read":

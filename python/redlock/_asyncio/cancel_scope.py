@@ -25,7 +25,7 @@ class CancelScope:
             self._is_cancelled = True
             self.task.cancel()
 
-    def is_ended_by_us(self, error: BaseException | None) -> bool:
+    def uncancel(self, error: BaseException | None) -> bool:
         """Undo this scope's cancellation, if any, after the block exited with ``error``.
 
         Returns:

@@ -15,10 +15,10 @@ from redlock._redlock import RELEASE_TIMEOUT, ClientCall, Engine, LoopSession, O
 
 # Seconds that a canceled caller waits for its lock to be released. The release takes one round trip, and the engine
 # gives up on unresponsive servers sooner than this.
-GRACE = RELEASE_TIMEOUT + 0.1
+CLEANUP_TIMEOUT = RELEASE_TIMEOUT + 0.1
 # The longest time between engine turns while a timer is pending, in seconds. The loop's clock stops during system
 # suspend, so the engine must recheck its own.
-MAX_WAIT = 0.5
+MAX_TURN_INTERVAL = 0.5
 # Seconds after which a call to a custom client is canceled. The engine stops waiting for the reply much earlier.
 CLIENT_TIMEOUT = 10.0
 # The limit on concurrent calls per client. Each uses a connection, so a hung server could exhaust file descriptors.
@@ -42,10 +42,10 @@ class LoopHost:
         self._client_tasks: set[asyncio.Task[None]] = set()
         self._shutdown_hook: Any = None
         self._client_slots: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
-        self._is_turn_due = False
-        self._due = math.inf
+        self._is_turn_scheduled = False
+        self._timer_deadline = math.inf
         self._timer: ref[_Timer] | None = None  # kept alive by the loop
-        self._watched: int | None = None
+        self._watched_fd: int | None = None
         self._thread: ref[WatchingThread] | None = None  # kept alive by the loop
 
     @staticmethod
@@ -60,8 +60,8 @@ class LoopHost:
         return hosts.get(pool_id) or hosts.setdefault(pool_id, LoopHost(LoopSession(engine)))
 
     async def drain(self) -> None:
-        """Wait up to :data:`GRACE` seconds for a closed pool's pending work, because the loop may stop next."""
-        end = now() + GRACE
+        """Wait up to :data:`CLEANUP_TIMEOUT` seconds for a closed pool's pending work, because the loop may stop next."""
+        end = now() + CLEANUP_TIMEOUT
         while not self.close_if_idle() and now() < end:  # noqa: ASYNC110 - an event would keep the loop alive
             await asyncio.sleep(0.002)
 
@@ -73,9 +73,9 @@ class LoopHost:
             return False
         if self._thread and (thread := self._thread()):
             thread.stop()
-        elif self._watched is not None:
-            asyncio.get_running_loop().remove_reader(self._watched)
-        self._watched = self._thread = None
+        elif self._watched_fd is not None:
+            asyncio.get_running_loop().remove_reader(self._watched_fd)
+        self._watched_fd = self._thread = None
         self._cancel_timer()  # a pending timer would keep this host alive, with its share of `max_connections`
         self._session.disconnect()
         return True
@@ -83,7 +83,7 @@ class LoopHost:
     async def run(self, operation: Operation, delegate: Delegate | None) -> None:
         """Run an operation to completion.
 
-        If the caller is canceled, any lock it acquired is released, and the caller waits up to :data:`GRACE` seconds
+        If the caller is canceled, any lock it acquired is released, and the caller waits up to :data:`CLEANUP_TIMEOUT` seconds
         for that. A second cancellation returns immediately, and the release continues in the background.
 
         Raises:
@@ -94,20 +94,20 @@ class LoopHost:
         try:
             await call.done
         except (Exception, asyncio.CancelledError):
-            call.undone = asyncio.get_running_loop().create_future()
+            call.cleaned_up = asyncio.get_running_loop().create_future()
             if number in self._calls:
                 self._session.cancel(number)
                 self._turn()
             else:  # the operation finished before this task resumed
                 call.finish(None)
-            await asyncio.wait((call.undone,), timeout=GRACE)
+            await asyncio.wait((call.cleaned_up,), timeout=CLEANUP_TIMEOUT)
             raise
 
     def start_now(self, release: Operation, delegate: Delegate | None) -> asyncio.Future[None]:
         """Send a release immediately, since the caller may block or stop the loop next. Return a completion future."""
         call = _Call(self, release, delegate)
         self.start(release, call)
-        if self._is_turn_due:
+        if self._is_turn_scheduled:
             self._turn()
         return call.done
 
@@ -116,14 +116,14 @@ class LoopHost:
         number = self._session.start(operation, call.delegate and call)
         self._calls[number] = call
         if len(self._calls) > 1:
-            self._turn_soon()  # batch the commands of all ready tasks into one write
+            self._schedule_turn()  # batch the commands of all ready tasks into one write
         else:
             self._turn()
         return number
 
-    def _turn_soon(self) -> None:
-        if not self._is_turn_due:
-            self._is_turn_due = True
+    def _schedule_turn(self) -> None:
+        if not self._is_turn_scheduled:
+            self._is_turn_scheduled = True
             asyncio.get_running_loop().call_soon(self._turn, context=Context())
 
     def _call_client(self, request: ClientCall, timeout: float = CLIENT_TIMEOUT) -> None:
@@ -141,14 +141,18 @@ class LoopHost:
             self._client_tasks.discard(task)
             # `asyncio.run` cancels all tasks on shutdown. Resend the call, because only a reply proves that a later
             # release cannot overtake it.
-            if task.cancelled() and timeout > GRACE and (now() < deadline - GRACE or request.kind == "release"):
-                self._call_client(request, GRACE)
+            if (
+                task.cancelled()
+                and timeout > CLEANUP_TIMEOUT
+                and (now() < deadline - CLEANUP_TIMEOUT or request.kind == "release")
+            ):
+                self._call_client(request, CLEANUP_TIMEOUT)
                 return
             error = None if task.cancelled() else task.exception()
             if error and request.kind != "release" and not call.done.done():
                 call.done.set_exception(error)
             request.reply(error or TimeoutError("no answer"))  # only the first reply counts
-            self._turn_soon()
+            self._schedule_turn()
 
         task = call.delegate.context.run(asyncio.ensure_future, send())
         timer = asyncio.get_running_loop().call_later(timeout, task.cancel)
@@ -166,14 +170,14 @@ class LoopHost:
         try:
             yield
         except GeneratorExit:
-            end = now() + 2 * GRACE
-            while (self._client_tasks or self._is_turn_due) and now() < end:  # noqa: ASYNC110 - nothing to await
+            end = now() + 2 * CLEANUP_TIMEOUT
+            while (self._client_tasks or self._is_turn_scheduled) and now() < end:  # noqa: ASYNC110 - nothing to await
                 await asyncio.sleep(0.002)
         self._shutdown_hook = None
 
     def _turn(self) -> None:
         """Let the engine process incoming replies and expired timers."""
-        self._is_turn_due = False
+        self._is_turn_scheduled = False
         finished, requests, poller, pause, has_log_events = self._session.turn()
         for request in requests:
             self._call_client(request)
@@ -182,13 +186,13 @@ class LoopHost:
         if has_log_events:
             # Defer logging: a log handler may raise, and the results in `finished` must still reach their callers.
             asyncio.get_running_loop().call_soon(self._session.write_log)
-        if poller is not None and poller != self._watched:
+        if poller is not None and poller != self._watched_fd:
             Context().run(self._watch, poller)
         if pause is None and len(self._calls) > len(finished):
             # A call is waiting for another thread, which cannot wake the loop if no file descriptor was available.
-            pause = MAX_WAIT
+            pause = MAX_TURN_INTERVAL
         if pause is not None:
-            self._wake_in(pause)
+            self._set_timer(pause)
         for number, has_panicked in finished:
             error = RuntimeError("the engine panicked; see stderr for details") if has_panicked else None
             self._calls.pop(number).finish(error)
@@ -200,25 +204,25 @@ class LoopHost:
             asyncio.get_running_loop().add_reader(poller, self._turn)
         except NotImplementedError:
             self._thread = ref(WatchingThread(poller, self._turn))
-        self._watched = poller
+        self._watched_fd = poller
 
-    def _wake_in(self, pause: float) -> None:
+    def _set_timer(self, pause: float) -> None:
         loop = asyncio.get_running_loop()
-        due = loop.time() + min(pause, MAX_WAIT)
+        due = loop.time() + min(pause, MAX_TURN_INTERVAL)
         # Keep an earlier timer: firing early costs one extra turn, which is cheaper than a new timer per operation.
-        if due < self._due:
+        if due < self._timer_deadline:
             self._cancel_timer()
             timer = _Timer(self)
             loop.call_at(due, timer.fire, context=Context())
-            self._due, self._timer = due, ref(timer)
+            self._timer_deadline, self._timer = due, ref(timer)
 
     def _cancel_timer(self) -> None:
         if timer := self._timer and self._timer():
             timer.host = None
-        self._due, self._timer = math.inf, None
+        self._timer_deadline, self._timer = math.inf, None
 
     def _on_timer(self) -> None:
-        self._due, self._timer = math.inf, None
+        self._timer_deadline, self._timer = math.inf, None
         self._turn()
 
 
@@ -248,24 +252,24 @@ class _Call:
     Attributes:
         delegate: The operation's delegate, if any server uses a custom client.
         done: Completes when the operation finishes.
-        undone: ``None`` until the caller is canceled or gets an exception. Completes when any grant is released.
+        cleaned_up: ``None`` until the caller is canceled or gets an exception. Completes when any grant is released.
     """
 
-    __slots__ = ("_host", "_operation", "delegate", "done", "undone")
+    __slots__ = ("_host", "_operation", "cleaned_up", "delegate", "done")
 
     def __init__(self, host: LoopHost, operation: Operation, delegate: Delegate | None) -> None:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.undone: asyncio.Future[None] | None = None
+        self.cleaned_up: asyncio.Future[None] | None = None
         self.delegate: Delegate | None = delegate
         self._host, self._operation = ref(host), operation
 
     def finish(self, error: Exception | None) -> None:
         """Wake the caller or, if the caller has left, release any lock that the operation acquired."""
-        if self.undone:
+        if self.cleaned_up:
             if (release := self._operation.cleanup()) and (host := self._host()):
                 host.start(release, self)  # calls this method again, with nothing left to clean up
             else:
-                self.undone.set_result(None)
+                self.cleaned_up.set_result(None)
         elif error and not self.done.done():
             self.done.set_exception(error)
         elif not self.done.done():

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from weakref import WeakMethod, finalize
 
-A_DAY = 86_400.0
+KEEP_ALIVE_INTERVAL = 86_400.0
 
 
 class WatchingThread:
@@ -31,7 +31,7 @@ class WatchingThread:
         for each in (fd, far):
             selector.register(each, selectors.EVENT_READ)
         loop = asyncio.get_running_loop()
-        self._stay(loop)
+        self._keep_alive(loop)
         # Use a weak reference, so that the thread exits when this object is garbage-collected.
         call = partial(loop.call_soon_threadsafe, call_if_alive, WeakMethod(self._on_ready))
         threading.Thread(target=_watch, args=(selector, far, call), name="redlock-watch", daemon=True).start()
@@ -42,9 +42,9 @@ class WatchingThread:
         finally:
             self._near.send(b".")
 
-    def _stay(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _keep_alive(self, loop: asyncio.AbstractEventLoop) -> None:
         """Keep this object alive with a recurring timer, because nothing else references it between callbacks."""
-        self._timer = loop.call_later(A_DAY, self._stay, loop)
+        self._timer = loop.call_later(KEEP_ALIVE_INTERVAL, self._keep_alive, loop)
 
     def stop(self) -> None:
         """Stop the thread. Must be called from the event loop."""

@@ -20,16 +20,18 @@ class BaseDecorator(Generic[L]):
     """Base class for decorators that run each call of a function under a lock.
 
     Args:
-        make: Factory that creates the lock for a name.
+        create_lock: Factory that creates the lock for a name.
         name: The lock name.
         per: Callback that receives each call's arguments and returns a suffix for the name. If ``None``, all calls
             share one lock.
         skips: Whether a call returns ``None``, instead of raising, if the lock is already held.
     """
 
-    def __init__(self, make: Callable[[Any], L], name: Any, per: Per | None = None, *, skips: bool = False) -> None:
-        self._make, self._name, self._per, self._skips = make, name, per, skips
-        self._lock = make(name)  # also validates the name and the options
+    def __init__(
+        self, create_lock: Callable[[Any], L], name: Any, per: Per | None = None, *, skips: bool = False
+    ) -> None:
+        self._create_lock, self._name, self._per, self._skips = create_lock, name, per, skips
+        self._lock = create_lock(name)  # also validates the name and the options
         if per is not None and not callable(per):
             raise TypeError(f"per must be a callable that takes the decorated function's arguments, not {per!r:.80}")
         if per and (isinstance(name, list) or getattr(self._lock, "_is_reentrant", False)):
@@ -38,7 +40,7 @@ class BaseDecorator(Generic[L]):
                 f"or reentrant=True ({name!r:.80})"
             )
 
-    def _refuse(self, *_: object, **__: object) -> NoReturn:
+    def _reject_direct_use(self, *_: object, **__: object) -> NoReturn:
         name = f"{as_text(self._name)}:<value>" if self._per else self._name
         if self._skips:
             what = f"skip_if_locked({self._name!r:.80})"
@@ -49,7 +51,7 @@ class BaseDecorator(Generic[L]):
         raise TypeError(f"{what} can only be used as a decorator; for a with statement, {advice}")
 
     if not TYPE_CHECKING:  # hidden so that type checkers reject these calls too
-        acquire = release = locked = __enter__ = __exit__ = __aenter__ = __aexit__ = __bool__ = _refuse
+        acquire = release = locked = __enter__ = __exit__ = __aenter__ = __aexit__ = __bool__ = _reject_direct_use
 
     def _check_name(self, function: Callable[..., object]) -> None:
         """Reject a name with one of the function's parameters in braces. Other braces are cluster hash tags."""
@@ -79,4 +81,4 @@ class BaseDecorator(Generic[L]):
         part = int(part) if isinstance(part, int) else str(part) if isinstance(part, UUID) else part
         stem = lock_name(self._name)
         name = encode("name", stem) + b":" + encode("per", part)
-        return self._make(name.decode() if isinstance(stem, str) else name)
+        return self._create_lock(name.decode() if isinstance(stem, str) else name)

@@ -128,7 +128,7 @@ LOSS_CAUSES: dict[Reason, str] = {
 }
 
 
-def shown(name: Any, prefix: Encodable) -> str:
+def format_name(name: Any, prefix: Encodable) -> str:
     """Format a lock name for messages. Includes the manager's prefix, to match the key in Redis."""
     if prefix and isinstance(name, list):
         name = [as_text(prefix) + as_text(each) for each in name]
@@ -137,37 +137,40 @@ def shown(name: Any, prefix: Encodable) -> str:
     return f"{name!r:.80}"
 
 
-def loss(name: Any, prefix: Encodable, reason: Reason, details: str) -> LockLost:
+def build_loss_error(name: Any, prefix: Encodable, reason: Reason, details: str) -> LockLost:
     """Build the exception for a lease that is lost or released."""
     return LockLost(
-        f"lock {shown(name, prefix)} is not held: {LOSS_CAUSES[reason]} ({details})", name=name, reason=reason
+        f"lock {format_name(name, prefix)} is not held: {LOSS_CAUSES[reason]} ({details})", name=name, reason=reason
     )
 
 
-def refusal_reason(outcome: Outcome) -> NotObtained:
+def failure_reason(outcome: Outcome) -> NotObtained:
     """Return the :attr:`CannotObtainLock.reason` for a failed acquisition."""
     if outcome.reason != "contended":
         return "unavailable"
     return "timeout" if outcome.is_timeout else "contended"
 
 
-def refusal(
+def build_failure_error(
     name: Any, outcome: Outcome, prefix: Encodable = "", message: str | None = None, *, is_reader: bool = False
 ) -> CannotObtainLock:
     """Return the exception for a failed call. ``message``, if given, replaces the default message."""
-    failed = failures(outcome)
+    failed = list_failures(outcome)
     votes = list(zip(outcome.names, outcome.votes, strict=False))
     causes = describe_failures(outcome) or "the TTL elapsed before a majority replied"
     kind: type[CannotObtainLock]
     if outcome.reason == "unfenced":
-        kind, what = FencingUnavailable, f"no fencing token for lock {shown(name, prefix)}: {causes}"
+        kind, what = FencingUnavailable, f"no fencing token for lock {format_name(name, prefix)}: {causes}"
     elif outcome.reason == "contended":
-        kind, what = LockContended, f"lock {shown(name, prefix)} {_describe_contention(outcome, is_reader=is_reader)}"
+        kind, what = (
+            LockContended,
+            f"lock {format_name(name, prefix)} {_describe_contention(outcome, is_reader=is_reader)}",
+        )
         what += f"; {causes}" if failed else ""
     else:
         servers = "a majority of the Redis servers" if len(outcome.names) > 1 else "Redis"
-        kind, what = QuorumUnavailable, f"cannot use {servers} for lock {shown(name, prefix)}: {causes}"
-    return kind(message or what, name=name, reason=refusal_reason(outcome), servers=votes, failed=failed)
+        kind, what = QuorumUnavailable, f"cannot use {servers} for lock {format_name(name, prefix)}: {causes}"
+    return kind(message or what, name=name, reason=failure_reason(outcome), servers=votes, failed=failed)
 
 
 def _describe_contention(outcome: Outcome, *, is_reader: bool) -> str:
@@ -186,14 +189,14 @@ def check_available(name: object, *outcomes: Outcome) -> None:
     """Raise :class:`QuorumUnavailable` unless a majority responded in every outcome."""
     for outcome in outcomes:
         if outcome.reason == "unavailable":
-            raise refusal(name, outcome)
+            raise build_failure_error(name, outcome)
 
 
-def failures(outcome: Outcome) -> list[tuple[str, str]]:
+def list_failures(outcome: Outcome) -> list[tuple[str, str]]:
     """Return ``(address, error message)`` for each server that did not vote."""
     return [(outcome.names[server], error) for server, error in outcome.errors.items()]
 
 
 def describe_failures(outcome: Outcome) -> str:
-    """Format :func:`failures` as a single line."""
-    return "; ".join(f"{server}: {why.rstrip('.')}" for server, why in failures(outcome))
+    """Format :func:`list_failures` as a single line."""
+    return "; ".join(f"{server}: {why.rstrip('.')}" for server, why in list_failures(outcome))

@@ -14,13 +14,15 @@ logger = logging.getLogger("redlock")
 
 def lock(route: BaseRoute, resource: Any, ttl: Milliseconds) -> Operation:
     """Return the operation that acquires ``resource``, with the manager's retry settings."""
-    return Operation.lock(route.manager, _name(route, resource), ttl)
+    return Operation.lock(route.manager, _encode_name(route, resource), ttl)
 
 
 def release(route: BaseRoute, resource: Any, key: Any) -> Operation:
     """Return the operation that releases the lock with the value ``key``."""
     has_custom_key = route.state.last_key is not None
-    return Operation.release(route.manager, _name(route, resource), (key, route.encode("key", key)), has_custom_key)
+    return Operation.release(
+        route.manager, _encode_name(route, resource), (key, route.encode("key", key)), has_custom_key
+    )
 
 
 def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
@@ -38,14 +40,14 @@ def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
 
 def extend(route: BaseRoute, resource: Any, key: Any, ttl: Milliseconds) -> Operation:
     """Return the operation that extends the lock with the value ``key``."""
-    return Operation.extend(route.manager, _name(route, resource), (key, route.encode("key", key)), ttl)
+    return Operation.extend(route.manager, _encode_name(route, resource), (key, route.encode("key", key)), ttl)
 
 
 def inspect(route: BaseRoute, resources: Sequence[Any], permits: Sequence[Any] = ()) -> Operation:
     """Return the operation that reads ``resources``, and the additional ``permits`` of a semaphore."""
-    names = [_name(route, each) for each in resources]
-    return Operation.inspect(route.manager, names, [_name(route, each) for each in permits])
+    names = [_encode_name(route, each) for each in resources]
+    return Operation.inspect(route.manager, names, [_encode_name(route, each) for each in permits])
 
 
-def _name(route: BaseRoute, resource: Any) -> tuple[Any, bytes]:
+def _encode_name(route: BaseRoute, resource: Any) -> tuple[Any, bytes]:
     return resource, route.state.encoded_prefix + route.encode("resource", resource)

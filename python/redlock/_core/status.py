@@ -100,7 +100,7 @@ class LockStatus(NamedTuple):
     holders: tuple[Holder, ...]
 
     @classmethod
-    def _of(cls, name: Any, holders: Iterable[Holder], waiting: int) -> "LockStatus":
+    def _from_holders(cls, name: Any, holders: Iterable[Holder], waiting: int) -> "LockStatus":
         first, *others = sorted(holders, key=lambda holder: (oldest_first(holder), holder.permit))
         owner = first.owner or (None if first.host is None else f"{first.host}:{first.pid}")
         return cls(name, owner, first.since, first.remaining, waiting, first.servers, (first, *others))
@@ -125,20 +125,20 @@ def is_lock(key: bytes | None, ttl_ms: int | None) -> bool:
 
 def holders_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, Holder]:
     """Map each Redis key to the holder found on the most servers. All readers together count as one holder."""
-    copies = _copies(entry for entry in entries if entry[2] != "reader")
+    copies = _group_copies(entry for entry in entries if entry[2] != "reader")
     most_last = sorted(copies.items(), key=lambda item: len(item[1]))
-    return {name: _holder(key, found, quorum) for (name, key), found in most_last}
+    return {name: _build_holder(key, found, quorum) for (name, key), found in most_last}
 
 
 def readers_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, list[Holder]]:
     """Map each Redis key to the readers found on any server."""
     readers = defaultdict(list)
-    for (name, key), found in _copies(entry for entry in entries if entry[2] == "reader").items():
-        readers[name].append(_holder(key, found, quorum)._replace(state="shared", type="string"))
+    for (name, key), found in _group_copies(entry for entry in entries if entry[2] == "reader").items():
+        readers[name].append(_build_holder(key, found, quorum)._replace(state="shared", type="string"))
     return readers
 
 
-def _copies(entries: Iterable[Entry]) -> "dict[tuple[bytes, bytes | None], list[_Copy]]":
+def _group_copies(entries: Iterable[Entry]) -> "dict[tuple[bytes, bytes | None], list[_Copy]]":
     copies = defaultdict(list)
     for name, key, kind, ttl_ms in entries:
         copies[name, key and key.removesuffix(RELEASED)].append(_Copy(key, kind, ttl_ms))
@@ -153,7 +153,7 @@ class _Copy(NamedTuple):
     ttl_ms: int | None
 
 
-def _holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
+def _build_holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
     ttls = sorted((math.inf if each.ttl_ms is None else each.ttl_ms for each in copies), reverse=True)
     ttl_ms = ttls[:quorum][-1]
     remaining = None if ttl_ms == math.inf else ttl_ms / 1000

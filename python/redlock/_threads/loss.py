@@ -26,6 +26,6 @@ class Loss(BaseLoss[Callable[[float], None]]):
         if not isinstance(timeout, (int, float)):
             timeout = math.inf if timeout is None else seconds("timeout", timeout)
         end, lease = now() + timeout, self._lease
-        while lease._check() is None and (left := end - now()) > 0:
+        while lease._check_ended() is None and (left := end - now()) > 0:
             self._wait_for_end(left)  # loop, because the lease may have been extended in the meantime
         return self.is_set()
