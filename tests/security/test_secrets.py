@@ -16,7 +16,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from redlock import AsyncRedlock, Lock, QuorumUnavailable, Redlock
-from redlock._clients.redis_py.clients import endpoint_of
+from redlock._clients.redis_py.endpoints import endpoint_of
 from support.locks import TTL
 
 CANARY = "canary-5f3a"

@@ -1,5 +1,8 @@
 """Everything that depends on redis-py: parsing a connection list, and detecting patches applied by tests.
 
+Each item of a connection list becomes a client (:mod:`.clients`), whose :mod:`.settings` become an engine endpoint
+(:mod:`.endpoints`, with :mod:`.tls` and :mod:`.logins`). Errors on the way pass through :mod:`.redaction`.
+
 redis-py is slow to import, so only :mod:`redlock._clients.servers` and the CLI import this package, and only when
 needed.
 
@@ -7,34 +10,31 @@ Tests may put a mock in ``sys.modules["redis"]``. These modules therefore import
 its own submodules, and use none of its attributes at import time.
 """
 
-from redlock._clients.redis_py.clients import (
-    async_client,
-    client,
-    connect,
-    delegated_endpoint,
-    endpoint_of,
-    error_text,
-    live_settings,
-    name_of,
-    readable_client,
-    settings_snapshot,
-)
-from redlock._clients.redis_py.logins import SharedProvider
-from redlock._clients.redis_py.patches import is_pristine, method_snapshot, pristine_client
+from redlock._clients.redis_py import clients, endpoints, logins, patches, redaction, settings
 
-__all__ = [
-    "SharedProvider",
-    "async_client",
-    "client",
-    "connect",
-    "delegated_endpoint",
-    "endpoint_of",
-    "error_text",
-    "is_pristine",
-    "live_settings",
-    "method_snapshot",
-    "name_of",
-    "pristine_client",
-    "readable_client",
-    "settings_snapshot",
-]
+
+class RedisPy:
+    """What the rest of the library uses from this package, through :func:`redlock._clients.servers.redis_py`.
+
+    This namespace is a class because a type annotation cannot name a module.
+    """
+
+    connect = staticmethod(clients.connect)
+    client = staticmethod(clients.client)
+    async_client = staticmethod(clients.async_client)
+    readable_client = staticmethod(clients.readable_client)
+
+    endpoint_of = staticmethod(endpoints.endpoint_of)
+    delegated_endpoint = staticmethod(endpoints.delegated_endpoint)
+    name_of = staticmethod(endpoints.name_of)
+
+    live_settings = staticmethod(settings.live_settings)
+    settings_snapshot = staticmethod(settings.settings_snapshot)
+
+    is_pristine = staticmethod(patches.is_pristine)
+    method_snapshot = staticmethod(patches.method_snapshot)
+    pristine_client = staticmethod(patches.pristine_client)
+
+    error_text = staticmethod(redaction.error_text)
+
+    SharedProvider = logins.SharedProvider

@@ -6,7 +6,9 @@ from typing import Any
 
 import redis
 
-from redlock._clients.redis_py.clients import PATCHABLE, client, connection_settings, is_redis_py, redis_module
+from redlock._clients.redis_py.clients import client, redis_module
+from redlock._clients.redis_py.introspection import PATCHABLE_METHODS, is_redis_py
+from redlock._clients.redis_py.settings import connection_settings
 from redlock._core.types import Item, Snapshot
 
 # The redis-py functions involved in parsing a URL or a dict.
@@ -39,9 +41,9 @@ def method_snapshot(servers: Collection[Any]) -> Snapshot | None:
     """Return a snapshot of the patchable methods on these clients and their classes, or ``None`` if any is patched."""
     clients: set[type] = {type(each) for each in servers} or {redis.client.Redis}
     connections = {connection_settings(each)[0] for each in servers} or {redis.connection.Connection}
-    shared = [(kind, name, getattr(kind, name)) for kind in clients for name in PATCHABLE]
+    shared = [(kind, name, getattr(kind, name)) for kind in clients for name in PATCHABLE_METHODS]
     shared += [(kind, "connect", kind.connect) for kind in connections]
-    own = [(vars(each), name, vars(each).get(name)) for each in servers for name in PATCHABLE]
+    own = [(vars(each), name, vars(each).get(name)) for each in servers for name in PATCHABLE_METHODS]
     is_unpatched = all(is_redis_py(method) for _, _, method in shared) and all(
         method is None or (name == "execute_command" and is_redis_py(method)) for _, name, method in own
     )

@@ -1,0 +1,66 @@
+"""Tells what a user's object is: a redis-py client, an asyncio client, a placeholder, or a patched method."""
+
+import contextlib
+from collections.abc import Mapping
+from typing import Any
+
+from redlock._core.checks import SuspendingKind, suspending_kind
+
+_LIBRARIES = frozenset({"redis", "valkey"})
+# The methods that tests patch, on a client instance or on a class.
+PATCHABLE_METHODS = ("set", "eval", "execute_command")
+
+# Tracing packages that wrap redis-py's methods. Wrappers built with `wrapt` look like the original method, so their
+# packages need not be listed.
+_TRACERS = frozenset({"ddtrace", "elasticapm", "newrelic", "opentelemetry", "sentry_sdk"})
+
+
+def is_library_class(kind: object) -> bool:
+    """Return whether ``kind`` is a class defined by redis-py or valkey-py."""
+    return isinstance(kind, type) and kind.__module__.partition(".")[0] in _LIBRARIES
+
+
+def is_async_client(item: object) -> bool:
+    bases = item.__class__.__mro__  # for a mock with a spec, this differs from `type`
+    return any(base.__module__.startswith(("redis.asyncio", "valkey.asyncio")) for base in bases) or all(
+        suspending_kind(getattr(item, name, None)) is SuspendingKind.COROUTINE for name in ("set", "eval")
+    )
+
+
+def has_lock_commands(item: Any) -> bool:
+    try:
+        return callable(item.set) and callable(item.eval)
+    except Exception:  # noqa: BLE001 - an unbound proxy may raise anything
+        return False
+
+
+def is_unbound(item: object) -> bool:
+    """Return whether ``item`` stands in for a client: ``None``, or a proxy like ``FlaskRedis`` before ``init_app``."""
+    own = type(item)
+    is_never_client = (
+        own.__module__ == "builtins" or is_library_class(own) or issubclass(own, Mapping) or is_value_class(own)
+    )
+    return item is None or not (is_never_client or has_lock_commands(item))
+
+
+def is_value_class(kind: type) -> bool:
+    """Return whether ``kind`` is a class of plain values, such as pydantic's ``RedisDsn``, rather than a proxy."""
+    if issubclass(kind, (str, tuple)):
+        return True
+    methods = {name for base in kind.__mro__[:-1] for name in vars(base)}
+    return "__str__" in methods and methods.isdisjoint({"__getattr__", "__getattribute__", "set"})
+
+
+def is_redis_py(method: object, depth: int = 4) -> bool:
+    """Return whether ``method`` is an original redis-py or valkey-py method, or a tracing wrapper around one.
+
+    Tracing wrappers do not affect what the servers receive, so the engine may bypass them.
+    """
+    package = str(getattr(method, "__globals__", {}).get("__name__", "")).partition(".")[0]
+    if package not in _TRACERS:
+        return package in _LIBRARIES
+    inner = [getattr(method, "__wrapped__", None)]
+    for cell in getattr(method, "__closure__", None) or ():
+        with contextlib.suppress(ValueError):  # the cell is empty
+            inner.append(cell.cell_contents)
+    return depth > 0 and any(callable(each) and is_redis_py(each, depth - 1) for each in inner)
