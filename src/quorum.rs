@@ -61,21 +61,21 @@ impl Deadlines {
     /// start, which leaves time to contact the others if that master does not respond.
     #[must_use]
     pub fn first_master(&self) -> Instant {
-        self.answers(self.start).min(self.start.after(Duration::from_millis(self.ttl_ms / 4)))
+        self.replies(self.start).min(self.start.after(Duration::from_millis(self.ttl_ms / 4)))
     }
 
-    /// Returns the deadline for replies to commands sent at `asked_at`.
+    /// Returns the deadline for replies to commands sent at `sent_at`.
     ///
     /// Masters contacted after the first one also get the full timeout, because on a high-latency link the timeout may
     /// cover one round trip but not two.
     #[must_use]
-    pub fn answers(&self, asked_at: Instant) -> Instant {
-        asked_at.after(self.reply_timeout).min(self.end)
+    pub fn replies(&self, sent_at: Instant) -> Instant {
+        sent_at.after(self.reply_timeout).min(self.end)
     }
 
     /// Returns the deadline for unresponsive masters, which applies as long as no other master has voted against.
     #[must_use]
-    pub fn silence(&self) -> Instant {
+    pub fn stall(&self) -> Instant {
         self.start.after(self.stall_timeout).min(self.end)
     }
 }
@@ -185,7 +185,7 @@ mod tests {
         let start = Instant::default();
         let deadlines = |ttl_ms, reply_timeout, stall_budget, limit| {
             let all = Deadlines::new(start, ttl_ms, ms(reply_timeout), ms(stall_budget), start.after(ms(limit)));
-            let each = [all.first_master(), all.answers(start), all.answers(start.after(ms(100))), all.silence()];
+            let each = [all.first_master(), all.replies(start), all.replies(start.after(ms(100))), all.stall()];
             each.map(|at| at.since(start).as_millis())
         };
         assert_eq!(deadlines(30_000, 100, 9000, 60_000), [500, 500, 600, 5000]);

@@ -1,7 +1,7 @@
 //! The state of one acquisition, and a single attempt: usually one round, and a few more after collisions.
 //!
 //! A call never waits out an outage silently. A warning is logged, once per outage, when a round fails for lack of a
-//! quorum or a quorum has been unresponsive for `SILENCE_WARNING`.
+//! quorum or a quorum has been unresponsive for `STALL_WARNING_DELAY`.
 //!
 //! If authentication or certificate verification fails on so many masters that no quorum remains, a mutex raises
 //! immediately. `lock()` instead returns `False` with redlock-py's timing, because programs call it in loops with no
@@ -62,7 +62,7 @@ impl AttemptPlan {
     ///
     /// Under overload, every call gets a turn just before timing out. If those attempts were cut short, none would
     /// succeed.
-    pub(super) fn unhurried(now: Instant, timeout_at: Instant) -> Self {
+    pub(super) fn with_full_timeout(now: Instant, timeout_at: Instant) -> Self {
         Self {
             permit: None,
             first_master: None,
@@ -121,7 +121,7 @@ impl Call {
     ///
     /// Except for `lock()`, the result is conclusive, as with a local mutex: the round is retried if callers may have
     /// split the votes or chosen the same permit.
-    pub(super) async fn ask_outside_queue(
+    pub(super) async fn attempt_outside_queue(
         &mut self,
         masters: &Masters,
         request: &Request,
@@ -137,9 +137,10 @@ impl Call {
             Retry::Never => request.target.permits().len() + MAX_REPEATS,
         };
         // A non-blocking attempt waits out a new stall, but fails fast in a known outage so that calls don't pile up.
-        let fails_fast = request.retry == Retry::Never && masters.needs_silent(request.quorum);
+        let fails_fast = request.retry == Retry::Never && masters.needs_unresponsive(request.quorum);
         let timeout_at = if fails_fast { self.start } else { request.timeout_at(self.start) };
-        self.ask(masters, request, AttemptPlan::unhurried(masters.handle().now(), timeout_at), repeats, cancel).await
+        self.ask(masters, request, AttemptPlan::with_full_timeout(masters.handle().now(), timeout_at), repeats, cancel)
+            .await
     }
 
     /// Makes one attempt, with up to `repeats` extra rounds after collisions.
@@ -166,9 +167,9 @@ impl Call {
                     let permit = match permit {
                         Some(permit) => permit,
                         // All permits are held, but only a vote shows whether failing masters have recovered.
-                        None if !is_contended(&masters.presumed(), request.quorum) => 0,
+                        None if !is_contended(&masters.votes_from_health(), request.quorum) => 0,
                         None => {
-                            self.votes = Some(masters.presumed());
+                            self.votes = Some(masters.votes_from_health());
                             break;
                         }
                     };
@@ -206,7 +207,7 @@ impl Call {
             },
             None => None,
         };
-        let first_master = first_master.or_else(|| masters.arbiter(request));
+        let first_master = first_master.or_else(|| masters.first_master_if_all_needed(request));
         loop {
             let asked_at = masters.handle().now();
             let stall_budget = STALL_TIMEOUT.saturating_sub(self.stalled);
@@ -237,7 +238,7 @@ impl Call {
                 return AttemptResult::Failed(votes);
             }
             // A denied `lock()` continues only to keep redlock-py's timing. The denial was already logged as an error.
-            if request.retry.has_second_try() && !is_denied(&votes, request.quorum) {
+            if request.retry.allows_retries() && !is_denied(&votes, request.quorum) {
                 let votes: Vec<_> = masters.iter().zip(&votes).map(|(master, vote)| blame(master, vote)).collect();
                 masters.warn_of_outage(request, &votes);
             }

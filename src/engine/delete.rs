@@ -12,7 +12,7 @@ use crate::lock_state::{DeleteResult, LockState, MasterEvent};
 use crate::master::connection::Connection;
 use crate::master::{Master, Purpose};
 use crate::runtime::Handle;
-use crate::timing::{RELEASE_TIMEOUT, RETRY_PAUSE};
+use crate::timing::{RELEASE_TIMEOUT, RESEND_DELAY};
 use crate::wire::script::{self, BadReply, CompareAndDelete, Release, Reply};
 
 /// Which errors a caller retries a release after, for at most [`RELEASE_TIMEOUT`].
@@ -83,10 +83,10 @@ pub(super) async fn delete_with_retries(
             }
             return reply;
         }
-        if retry_on != RetryOn::Failure || !may_succeed_later(&reply) || handle.now().after(RETRY_PAUSE) >= until {
+        if retry_on != RetryOn::Failure || !may_succeed_later(&reply) || handle.now().after(RESEND_DELAY) >= until {
             return reply;
         }
-        handle.sleep(RETRY_PAUSE).await;
+        handle.sleep(RESEND_DELAY).await;
     }
 }
 

@@ -20,7 +20,7 @@ pub(super) struct Fanout<T> {
     /// The outstanding requests. Each resolves to a master's index and reply.
     pub(super) outstanding: FuturesUnordered<BoxFuture<'static, (usize, Result<T, Error>)>>,
     /// Whether the verdict still waits for each master. Cleared when the master's reply is collected.
-    open: Vec<bool>,
+    awaited: Vec<bool>,
     pub(super) quorum: usize,
     agrees: fn(&T) -> bool,
 }
@@ -30,7 +30,7 @@ impl<T> Fanout<T> {
     /// replies that satisfy `agrees`.
     pub(super) fn new(quorum: usize, awaited: Vec<bool>, agrees: fn(&T) -> bool) -> Self {
         let replies = awaited.iter().map(|_| Err(Error::NotSent)).collect();
-        Self { replies, outstanding: FuturesUnordered::new(), open: awaited, quorum, agrees }
+        Self { replies, outstanding: FuturesUnordered::new(), awaited, quorum, agrees }
     }
 
     /// Adds the request to the master at `index`. The future makes progress while replies are being collected.
@@ -46,7 +46,7 @@ impl<T> Fanout<T> {
                 match self.outstanding.poll_next_unpin(cx) {
                     Poll::Ready(Some((index, reply))) => {
                         self.replies[index] = reply;
-                        self.open[index] = false;
+                        self.awaited[index] = false;
                     }
                     Poll::Ready(None) => break,
                     Poll::Pending if is_enough(self) => break,
@@ -77,12 +77,12 @@ impl<T> Fanout<T> {
 
     /// Returns whether the verdict still waits for the master at `index`.
     pub(super) fn awaits(&self, index: usize) -> bool {
-        self.open[index]
+        self.awaited[index]
     }
 
     /// Returns how many masters the verdict still waits for.
-    pub(super) fn open(&self) -> usize {
-        self.open.iter().filter(|&&is_open| is_open).count()
+    pub(super) fn awaited_count(&self) -> usize {
+        self.awaited.iter().filter(|&&is_awaited| is_awaited).count()
     }
 
     /// Returns whether the verdict is open only because replies are missing, with no master having disagreed.
@@ -93,6 +93,6 @@ impl<T> Fanout<T> {
     /// Returns the verdict based on the replies so far.
     pub(super) fn verdict(&self) -> Verdict {
         let agreed = self.replies.iter().flatten().filter(|reply| (self.agrees)(reply)).count();
-        quorum::verdict(agreed, self.open(), self.quorum)
+        quorum::verdict(agreed, self.awaited_count(), self.quorum)
     }
 }

@@ -69,11 +69,11 @@ async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried:
 /// Returns whether each name is held on this master. In a cluster, a name counts as held if its shard does not respond.
 async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> Result<Vec<bool>, Error> {
     let (start, keys): (_, Vec<&[u8]>) = (handle.now(), names.iter().map(Vec::as_slice).collect());
-    if let Some(statuses) = read::together(&master, &keys, Tracking::Off).await? {
+    if let Some(statuses) = read::batch_status(&master, &keys, Tracking::Off).await? {
         return Ok(statuses.iter().map(|status| status.exists).collect());
     }
     let mut failure = None;
-    let read = |(index, key)| read::one(&master, key, Tracking::Off, &handle).map(move |status| (index, status));
+    let read = |(index, key)| read::status(&master, key, Tracking::Off, &handle).map(move |status| (index, status));
     let mut statuses =
         stream::iter(keys.iter().copied().enumerate().map(read).collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENCY);
     let mut held = vec![true; keys.len()];

@@ -37,7 +37,7 @@ impl Call {
             let jitter = self.jitter(masters, next_delay);
             let end = masters.handle().now().after(delay).after(jitter).before(previous_jitter);
             previous_jitter = jitter;
-            masters.pause(end, end, &mut cancel).await;
+            masters.back_off(end, end, &mut cancel).await;
 
             if cancel.is_terminated() {
                 break;
@@ -50,7 +50,7 @@ impl Call {
                 give_up::log_if_outage(masters, request, votes);
                 break;
             }
-            match self.ask_outside_queue(masters, request, &mut cancel).await {
+            match self.attempt_outside_queue(masters, request, &mut cancel).await {
                 AttemptResult::Acquired(held) => return Ok(held),
                 AttemptResult::Failed(votes) => return Err(votes),
                 AttemptResult::MayRetry => {}

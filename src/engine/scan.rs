@@ -45,7 +45,7 @@ pub async fn next_batch(masters: &Masters, pattern: &[u8], scans: &[Result<Scan,
     let go_on = |index: usize| async move {
         advance(&masters[index], pattern, scans.get(index).cloned().unwrap_or_else(|| Ok(Scan::default()))?).await
     };
-    masters.ask_all(go_on).await
+    masters.query_all(go_on).await
 }
 
 async fn advance(master: &Master, pattern: &[u8], scan: Scan) -> Result<Scan, Error> {

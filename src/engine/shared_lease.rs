@@ -192,7 +192,7 @@ impl SharedLease {
         if !self.begin_release(masters.handle().now()) {
             return None;
         }
-        let known = masters.known(&self.lock_state);
+        let known = masters.best_known_state(&self.lock_state);
         let is_released_by_key = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
         let subject = Subject::Lease { quorum: self.quorum, reads_first: self.needs_read(masters) };
         let own = release::release(masters, &self.lock_state, subject).await;

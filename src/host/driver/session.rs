@@ -156,7 +156,7 @@ impl DriverSession {
             self.leases.retain(|lease| lease.strong_count() > 0);
         }
         let has_background_work = self.background.count() > 0;
-        let is_needed = if is_finishing { self.session.pending() > 0 } else { has_background_work };
+        let is_needed = if is_finishing { self.session.pending_repairs() > 0 } else { has_background_work };
         if foreground > 0 || is_needed {
             self.idle_since = None;
             return true;

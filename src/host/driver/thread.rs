@@ -355,7 +355,7 @@ impl DriverThread {
         }
         if is_finishing {
             lock(&self.driver.mailbox).foreground =
-                self.sessions.iter().map(|driven| driven.foreground() + driven.session.pending()).sum();
+                self.sessions.iter().map(|driven| driven.foreground() + driven.session.pending_repairs()).sum();
             self.driver.progress.notify_all();
         }
     }
