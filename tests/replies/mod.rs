@@ -5,15 +5,17 @@
 //! and an independent parser ([`frames`]) determines which replies were grants. Shared by the property test and the
 //! fuzz target.
 
+#[path = "../support/acquire.rs"]
+mod acquire;
 mod frames;
 mod world;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use acquire::acquire;
 use futures_util::FutureExt;
 use redlock::clock::Clock;
-use redlock::engine::acquire::acquire;
 use redlock::engine::release::{Subject, release};
 use redlock::engine::repair_queue::{Background, RepairQueue};
 use redlock::engine::request::{Held, Request, Retry, Target};

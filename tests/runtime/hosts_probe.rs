@@ -10,16 +10,19 @@
 #![allow(clippy::disallowed_methods, reason = "a holder that works for a while")]
 #![allow(clippy::expect_used, clippy::unwrap_used, reason = "a test")]
 
+#[path = "../support/acquire.rs"]
+mod acquire;
+
 use std::env;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
+use acquire::acquire;
 use redlock::address::Address;
 use redlock::clock::{BootClock, Clock};
 use redlock::engine::SessionContext;
-use redlock::engine::acquire::acquire;
 use redlock::engine::release::{self, Subject, release};
 use redlock::engine::request::{Cancel, Held, Progress, Request, Retry, Target, Vote};
 use redlock::engine::shared_lease::{Listener, SharedLease};

@@ -15,7 +15,6 @@ use futures_util::future::{Either, select};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
-use redlock::engine::acquire::acquire;
 use redlock::engine::release::{Subject, release};
 use redlock::engine::request::{Request, Retry, Role, Target};
 use redlock::engine::shared_lease::{Listener, SharedLease};
@@ -24,6 +23,7 @@ use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum::majority;
 use tokio::sync::oneshot;
 
+use super::acquire::acquire;
 use super::plan::log_uniform;
 use super::steady_network::Network;
 use super::time::{MS, Nanos, SECOND, as_nanos};
