@@ -18,7 +18,7 @@ use crate::engine::attempt::RoundPlan;
 use crate::engine::request::{Cancel, Held, Request, Retry, Target, Vote, is_contended, lacks_fencing_quorum};
 use crate::engine::round::round;
 use crate::engine::{Masters, give_up, permits};
-use crate::error::Error;
+use crate::error::{Error, needs_delegate};
 use crate::master::Master;
 use crate::quorum;
 use crate::timing::{REPLY_TIMEOUT, STALL_TIMEOUT};
@@ -251,8 +251,7 @@ impl Call {
 /// Returns whether a failed round is final because a retry would fail the same way.
 fn is_final(votes: &[Vote], request: &Request) -> bool {
     let is_hopeless = is_denied(votes, request.quorum) && !request.retries_if_denied;
-    let needs_delegate = votes.iter().any(|vote| vote.as_ref().is_err_and(Error::needs_delegate));
-    is_hopeless || needs_delegate || lacks_fencing_quorum(votes, request.quorum)
+    is_hopeless || needs_delegate(votes) || lacks_fencing_quorum(votes, request.quorum)
 }
 
 /// Returns the vote to report in a warning. A timeout counts only if the master has a known failure, because a short
