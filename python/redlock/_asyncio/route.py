@@ -86,9 +86,9 @@ class AsyncRoute(BaseRoute):
     def start(self, release: Operation) -> Awaitable[None] | None:
         """Send a release immediately, and return an awaitable for the replies.
 
-        In-memory servers release synchronously, without an event loop, so the result is ``None`` for them.
+        If the clients cannot block, the release finishes here, without an event loop, and the result is ``None``.
         """
-        if self.server_set.world:
+        if not self.server_set.backend.can_block:
             Delegate(self, release).run()
             return None
         return LoopHost.of(self.server_set.engine).start_now(release, self._delegate(release))
@@ -97,5 +97,7 @@ class AsyncRoute(BaseRoute):
         return Delegate(self, operation) if self.overridden or self.server_set.engine.has_delegates else None
 
     def client(self, server: int) -> Any:
-        """Return the asyncio client for this server index. In-memory servers do not need an event loop."""
-        return super().client(server) if self.server_set.world else self.manager._redlock_loop_client(server)
+        """Return the client for this server index. A client that does I/O belongs to the running loop."""
+        if self.server_set.backend.can_block:
+            return self.manager._redlock_loop_client(server)
+        return super().client(server)

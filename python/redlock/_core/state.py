@@ -7,7 +7,7 @@ manager therefore keeps its state in one object, and its few private attributes 
 import logging
 import os
 import sys
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from redlock._clients.servers import ServerSet
@@ -64,10 +64,10 @@ class ManagerState:
             )  # leases acquired earlier still close their connections
             self.is_closed = False
         if server_set.settings and not is_unchanged(server_set.settings):
-            server_set = self.reconnect(server_set.clients, async_items)
+            server_set = self.reconnect(server_set.clients or (), async_items)
         return server_set
 
-    def reconnect(self, clients: Collection[Any], async_items: Sequence[Item] = ()) -> ServerSet:
+    def reconnect(self, clients: Sequence[Any], async_items: Sequence[Item] = ()) -> ServerSet:
         """Rebuild the servers after the clients or their settings changed. Existing leases keep the old servers."""
         new = ServerSet.of_clients(clients, self.counters, self.guards, async_items)
         replaced, self.server_set, self.is_closed = self.server_set, new, False

@@ -9,6 +9,7 @@ from typing import Any
 
 import redis
 
+from redlock._clients.backend import ClientWithBackend
 from redlock._clients.delegation import UNCONFIGURED, Delegation
 from redlock._clients.redis_py.clients import can_create_async_client
 from redlock._clients.redis_py.introspection import (
@@ -32,7 +33,7 @@ from redlock._clients.redis_py.settings import (
 )
 from redlock._clients.redis_py.tls import tls_settings
 from redlock._core.checks import parameters_of
-from redlock._core.types import InMemory, Item, SupportsSetEval
+from redlock._core.types import Item, SupportsSetEval
 from redlock._redlock import Endpoint
 
 # The attributes involved in sending lock commands. The engine replaces a subclass only if none is overridden.
@@ -86,7 +87,7 @@ def delegated_endpoint(server: object) -> Endpoint:
 
 def name_of(server: object) -> str:
     """Return a server's name for logs: the address and database if known, and never any credentials."""
-    if isinstance(server, InMemory):
+    if isinstance(server, ClientWithBackend):
         return server.name
     pool: Any = getattr(server, "connection_pool", None)
     settings = getattr(pool, "connection_kwargs", None)
