@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::poll_immediate;
 use rand::RngExt;
 use redlock::clock::Instant;
-use redlock::engine::extend::{Answer, ExtendRequest, Extended, extend};
+use redlock::engine::extend::{ExtendReply, ExtendRequest, Extended, extend};
 use redlock::engine::request::Held;
 use redlock::engine::shared_lease::SharedLease;
 use redlock::lease::{Lease, Reason, Ttl};
@@ -64,7 +64,7 @@ pub struct Extension {
 
 /// The result of an extension, of a plain lock or of a lease.
 enum Ended {
-    Plain(Result<Extended, Vec<Answer>>),
+    Plain(Result<Extended, Vec<ExtendReply>>),
     Lease(Result<(), Reason>),
 }
 
@@ -365,7 +365,7 @@ impl World {
         }
     }
 
-    fn check_answers(&mut self, extension: &Extension, answers: &[Answer]) {
+    fn check_answers(&mut self, extension: &Extension, answers: &[ExtendReply]) {
         for (master, answer) in answers.iter().enumerate() {
             let facts = self.facts_of(extension.op, &extension.lock_state.key, master);
             let is_true = match answer {
