@@ -1,13 +1,13 @@
 """Runs operations in the running event loop."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Coroutine
 from typing import Any, Protocol
 
 from redlock._asyncio.loop_host import LoopHost
 from redlock._clients.delegate import Delegate
 from redlock._core.queries import Query, R
-from redlock._core.route import BaseRoute, Manager
+from redlock._core.route import BaseRoute, BeforeWait, Manager
 from redlock._redlock import Operation, Outcome
 
 
@@ -22,29 +22,30 @@ class AsyncRoute(BaseRoute):
 
     manager: _AsyncManager
 
-    async def run(
-        self,
-        operation: Operation,
-        started: Awaitable[None] | None = None,
-        *,
-        before_wait: Callable[[BaseRoute, Operation], None] | None = None,
-        is_reported: bool = True,
-    ) -> Outcome:
+    def run(
+        self, operation: Operation, started: Awaitable[None] | None = None, *, before_wait: BeforeWait | None = None
+    ) -> Coroutine[Any, Any, Outcome]:
         """Run an operation, wrapped in the hooks. Never leaks a lock, even on an exception or a timeout.
 
         If the operation was already started with :meth:`start`, pass that method's result as ``started``.
         """
+        if self.hooks:
+            return self._run_with_hooks(operation, started, before_wait)
+        return self.run_without_hooks(operation, started, before_wait)
+
+    async def run_without_hooks(
+        self, operation: Operation, started: Awaitable[None] | None = None, before_wait: BeforeWait | None = None
+    ) -> Outcome:
+        """Perform each step of an operation, and release any lock that will not reach the caller."""
         try:
-            if self.hooks and is_reported:
-                with self.reported(operation):
-                    await self.run(operation, started, before_wait=before_wait, is_reported=False)
-            elif started:
+            if started:
                 await started
             else:
                 while step := operation.next_step():
                     if before_wait and step.is_waiting:
                         before_wait(self, step)
                     await self.perform(step)
+
             outcome = self.server_set.engine.outcome(operation)
             if outcome.reason:
                 await self.perform(operation.cleanup())
@@ -52,28 +53,50 @@ class AsyncRoute(BaseRoute):
             operation.abandon()  # a closed coroutine cannot await the cleanup
             raise
         except BaseException:
-            # For example, a hook raised. After a cancellation, `LoopHost.run` has already taken care of the grant.
+            # This finds nothing to do after a cancellation, because `LoopHost.run` has already cleaned up.
             await self.perform(operation.cleanup())
             raise
         return outcome
 
-    async def release(self, operation: Operation) -> Outcome:
-        """Run a release, and log the servers on which it failed."""
-        return self.state.log_release(operation, await self.run(operation))
+    async def _run_with_hooks(
+        self, operation: Operation, started: Awaitable[None] | None, before_wait: BeforeWait | None
+    ) -> Outcome:
+        try:
+            with self.wrap_in_hooks(operation):
+                await self.run_without_hooks(operation, started, before_wait)
 
-    async def query(self, steps: Query[R]) -> R:
+            # Read the outcome again: a slow hook uses up some of the lock's validity, or all of it.
+            outcome = self.server_set.engine.outcome(operation)
+            if outcome.reason:
+                await self.perform(operation.cleanup())
+        except GeneratorExit:
+            operation.abandon()  # a closed coroutine cannot await the cleanup
+            raise
+        except BaseException:  # a hook may raise after the lock was acquired
+            await self.perform(operation.cleanup())
+            raise
+        return outcome
+
+    async def run_release(self, operation: Operation) -> Outcome:
+        """Run a release, and log the servers on which it failed."""
+        outcome = await self.run(operation)
+        self.state.log_release(operation, outcome)
+        return outcome
+
+    async def run_query(self, query: Query[R]) -> R:
         """Run each operation that a query yields, and return the query's result."""
-        outcome: Any = None
+        operation = next(query)
         while True:
+            runner = self.run_release if operation.kind == "release" else self.run
+            outcome = await runner(operation)
             try:
-                step = steps.send(outcome)
+                operation = query.send(outcome)
             except StopIteration as end:
                 result: R = end.value
                 return result
-            outcome = await (self.release(step) if step.kind == "release" else self.run(step))
 
     async def perform(self, operation: Operation | None) -> None:
-        """Send an operation to the servers and wait for it to finish. Does nothing for ``None``."""
+        """Pass one step of an operation to the engine, and wait for it to finish. Does nothing for ``None``."""
         for provider in self.server_set.providers:
             provider.loop = asyncio.get_running_loop()
         if operation:

@@ -85,13 +85,16 @@ class ManagerState:
         """Return whether the manager, rather than the caller, created the client for this server index."""
         return isinstance(self.items[server], (str, bytes, Mapping))
 
-    def log_release(self, operation: Operation, outcome: Outcome) -> Outcome:
-        """Log each server on which a release failed, and return ``outcome``."""
-        if (self.failing or outcome.errors) and not sys.is_finalizing():  # the logging modules may be gone by then
-            self.failing -= {*outcome.responded}
-            for server, error in outcome.errors.items():
-                self.log_failure(server, operation.resources, outcome.names[server], error)
-        return outcome
+    def log_release(self, operation: Operation, outcome: Outcome) -> None:
+        """Log each server on which a release failed, and note the servers that have recovered."""
+        if not self.failing and not outcome.errors:
+            return
+        if sys.is_finalizing():  # the logging modules may already be gone
+            return
+
+        self.failing -= {*outcome.responded}
+        for server, error in outcome.errors.items():
+            self.log_failure(server, operation.resources, outcome.names[server], error)
 
     def log_failure(
         self, server: object, resources: Sequence[Any], name: str, error: str, trace: Exception | None = None

@@ -2,14 +2,12 @@
 
 import contextlib
 import contextvars
-from collections.abc import Callable
-from typing import Any
 
 from redlock._clients.delegate import Delegate
 from redlock._core.exceptions import MultipleRedlockException
 from redlock._core.queries import Query, R
 from redlock._core.registry import start_thread
-from redlock._core.route import BaseRoute
+from redlock._core.route import BaseRoute, BeforeWait
 from redlock._redlock import Operation, Outcome, is_collecting
 
 
@@ -18,30 +16,25 @@ class Route(BaseRoute):
 
     __slots__ = ()
 
-    def run(
-        self,
-        operation: Operation,
-        *,
-        before_wait: Callable[[BaseRoute, Operation], None] | None = None,
-        is_reported: bool = True,
-    ) -> Outcome:
+    def run(self, operation: Operation, *, before_wait: BeforeWait | None = None) -> Outcome:
         """Run an operation, wrapped in the hooks. Never leaks a lock, even on an exception or a timeout."""
+        runner = self._run_with_hooks if self.hooks else self.run_without_hooks
         if is_collecting():  # hooks and custom clients may write context variables, which a finalizer must not
-            return contextvars.copy_context().run(self._run, operation, before_wait, is_reported=is_reported)
-        return self._run(operation, before_wait, is_reported=is_reported)
+            return contextvars.copy_context().run(runner, operation, before_wait)
+        return runner(operation, before_wait)
 
-    def _run(
-        self, operation: Operation, before_wait: Callable[[BaseRoute, Operation], None] | None, *, is_reported: bool
-    ) -> Outcome:
+    def run_without_hooks(self, operation: Operation, before_wait: BeforeWait | None = None) -> Outcome:
+        """Perform each step of an operation, and release any lock that will not reach the caller.
+
+        Most operations have a single step. An acquisition has more if it must wait for the lock, or if the lock expires
+        before this thread resumes.
+        """
         try:
-            if self.hooks and is_reported:
-                with self.reported(operation):
-                    self._run(operation, before_wait, is_reported=False)
-            else:
-                while step := operation.next_step():
-                    if before_wait and step.is_waiting:
-                        before_wait(self, step)
-                    self.perform(step)
+            while step := operation.next_step():
+                if before_wait and step.is_waiting:
+                    before_wait(self, step)
+                self.perform(step)
+
             outcome = self.server_set.engine.outcome(operation)
             if outcome.reason:
                 self.perform(operation.cleanup())
@@ -50,35 +43,55 @@ class Route(BaseRoute):
             raise
         return outcome
 
-    def release(self, operation: Operation) -> Outcome:
-        """Run a release, and log the servers on which it failed."""
-        return self.state.log_release(operation, self.run(operation))
+    def _run_with_hooks(self, operation: Operation, before_wait: BeforeWait | None) -> Outcome:
+        try:
+            with self.wrap_in_hooks(operation):
+                self.run_without_hooks(operation, before_wait)
 
-    def query(self, steps: Query[R]) -> R:
+            # Read the outcome again: a slow hook uses up some of the lock's validity, or all of it.
+            outcome = self.server_set.engine.outcome(operation)
+            if outcome.reason:
+                self.perform(operation.cleanup())
+        except BaseException:  # a hook may raise after the lock was acquired
+            self.perform(operation.cleanup())
+            raise
+        return outcome
+
+    def run_release(self, operation: Operation) -> Outcome:
+        """Run a release, and log the servers on which it failed."""
+        outcome = self.run(operation)
+        self.state.log_release(operation, outcome)
+        return outcome
+
+    def run_query(self, query: Query[R]) -> R:
         """Run each operation that a query yields, and return the query's result."""
-        outcome: Any = None
+        operation = next(query)
         while True:
+            runner = self.run_release if operation.kind == "release" else self.run
+            outcome = runner(operation)
             try:
-                step = steps.send(outcome)
+                operation = query.send(outcome)
             except StopIteration as end:
                 result: R = end.value
                 return result
-            outcome = self.release(step) if step.kind == "release" else self.run(step)
 
     def perform(self, operation: Operation | None) -> None:
-        """Send an operation to the servers and wait for it to finish. Does nothing for ``None``.
+        """Pass one step of an operation to the engine, and wait for it to finish. Does nothing for ``None``.
 
         Raises:
             MultipleRedlockException: ``unlock_instance`` is overridden and raised redis-py errors.
         """
-        server_set = self.server_set
-        if operation and (server_set.engine.has_delegates or self.overridden):
+        if not operation:
+            return
+
+        engine = self.server_set.engine
+        if engine.has_delegates or self.overridden:
             delegate = Delegate(self, operation)
             delegate.run()
             if delegate.errors:
                 raise MultipleRedlockException(delegate.errors)
-        elif operation:
-            server_set.engine.perform(operation)
+        else:
+            engine.perform(operation)
 
     def perform_in_background(self, operation: Operation) -> None:
         """Start an operation in a new thread. Does nothing if a thread cannot be started."""
