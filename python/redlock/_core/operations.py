@@ -1,4 +1,8 @@
-"""Creates the operations that need no lease, with their names encoded and prefixed."""
+"""Creates the operations that need no lease, with their names encoded and prefixed.
+
+Nothing is sent until a route runs the operation. The engine receives each name and lock value as an
+``(original, bytes)`` pair: hooks and custom clients see the caller's original object, and Redis stores the bytes.
+"""
 
 import logging
 from collections.abc import Sequence
@@ -19,10 +23,10 @@ def lock(route: BaseRoute, resource: Any, ttl: Milliseconds) -> Operation:
 
 def release(route: BaseRoute, resource: Any, key: Any) -> Operation:
     """Return the operation that releases the lock with the value ``key``."""
-    has_custom_key = route.state.last_key is not None
-    return Operation.release(
-        route.manager, _encode_name(route, resource), (key, route.encode("key", key)), has_custom_key
-    )
+    has_custom_key = route.state.last_custom_key is not None
+    name = _encode_name(route, resource)
+    value = (key, route.encode("key", key))
+    return Operation.release(route.manager, name, value, has_custom_key)
 
 
 def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
@@ -40,14 +44,18 @@ def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
 
 def extend(route: BaseRoute, resource: Any, key: Any, ttl: Milliseconds) -> Operation:
     """Return the operation that extends the lock with the value ``key``."""
-    return Operation.extend(route.manager, _encode_name(route, resource), (key, route.encode("key", key)), ttl)
+    name = _encode_name(route, resource)
+    value = (key, route.encode("key", key))
+    return Operation.extend(route.manager, name, value, ttl)
 
 
 def inspect(route: BaseRoute, resources: Sequence[Any], permits: Sequence[Any] = ()) -> Operation:
     """Return the operation that reads ``resources``, and the additional ``permits`` of a semaphore."""
     names = [_encode_name(route, each) for each in resources]
-    return Operation.inspect(route.manager, names, [_encode_name(route, each) for each in permits])
+    permit_names = [_encode_name(route, each) for each in permits]
+    return Operation.inspect(route.manager, names, permit_names)
 
 
 def _encode_name(route: BaseRoute, resource: Any) -> tuple[Any, bytes]:
+    """Return the caller's lock name together with its Redis key."""
     return resource, route.state.encoded_prefix + route.encode("resource", resource)

@@ -19,8 +19,10 @@ logger = logging.getLogger("redlock")
 
 UNLOCK_ERROR = "Error unlocking resource %s in server %s: %s"  # redlock-py's message, verbatim
 
-# The host name that leases record. Avoids `socket`, which is slow to import. `ascii` escapes any undecodable bytes.
-HOST = ascii(os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename)[1:-1]
+# Avoids `socket.gethostname`, because `socket` is slow to import.
+_RAW_HOST = os.environ.get("COMPUTERNAME", "") if sys.platform == "win32" else os.uname().nodename
+# The host name that leases record. `ascii` escapes any undecodable bytes, and the slice removes its quotes.
+HOST = ascii(_RAW_HOST)[1:-1]
 
 
 class ManagerState:
@@ -35,9 +37,9 @@ class ManagerState:
         encoded_prefix: The prefix as it is stored in Redis.
         server_set: The current servers and engine. ``None`` until the first call if a subclass skips ``__init__``.
         is_closed: Set by :meth:`close`, and cleared by the next call.
-        last_key: The last result of an overridden ``get_unique_id``.
+        last_custom_key: The last result of an overridden ``get_unique_id``.
         has_repeated_key: Whether the warning about a repeated lock value has been logged.
-        failing: The servers on which the last release failed.
+        failing: The servers on which the last release failed, by index or, for ``unlock_instance``, by client ``id()``.
     """
 
     def __init__(self) -> None:
@@ -49,9 +51,9 @@ class ManagerState:
         self.encoded_prefix: bytes = b""
         self.server_set: ServerSet | None = None
         self.is_closed: bool = False
-        self.last_key: bytes | None = None
+        self.last_custom_key: bytes | None = None
         self.has_repeated_key: bool = False
-        self.failing: frozenset[object] = frozenset()
+        self.failing: frozenset[int] = frozenset()
 
     def current_server_set(self, async_items: Sequence[Item] = ()) -> ServerSet:
         """Return the servers for a new call, reopened after :meth:`close` and rebuilt if a client has changed."""
@@ -59,9 +61,9 @@ class ManagerState:
         if server_set is None:
             raise RuntimeError("the manager has no servers, because its __init__ was not called")
         if self.is_closed:
-            server_set = self.server_set = (
-                server_set.reopened()
-            )  # leases acquired earlier still close their connections
+            # Existing leases keep the closed engine, so that their connections are still closed after use.
+            server_set = server_set.reopened()
+            self.server_set = server_set
             self.is_closed = False
         if server_set.settings and not is_unchanged(server_set.settings):
             server_set = self.reconnect(server_set.clients or (), async_items)
@@ -70,6 +72,7 @@ class ManagerState:
     def reconnect(self, clients: Sequence[Any], async_items: Sequence[Item] = ()) -> ServerSet:
         """Rebuild the servers after the clients or their settings changed. Existing leases keep the old servers."""
         new = ServerSet.of_clients(clients, self.counters, self.guards, async_items)
+        # Keep these together: a signal handler or another thread must not see the new servers marked as closed.
         replaced, self.server_set, self.is_closed = self.server_set, new, False
         if replaced:
             replaced.engine.close()
@@ -97,7 +100,7 @@ class ManagerState:
             self.log_failure(server, operation.resources, outcome.names[server], error)
 
     def log_failure(
-        self, server: object, resources: Sequence[Any], name: str, error: str, trace: Exception | None = None
+        self, server: int, resources: Sequence[Any], name: str, error: str, trace: Exception | None = None
     ) -> None:
         """Log that a release failed on ``server``, unless the previous release failed there too."""
         if server not in self.failing:
