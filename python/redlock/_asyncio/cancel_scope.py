@@ -15,7 +15,8 @@ class CancelScope:
     def __init__(self) -> None:
         task = cast("asyncio.Task[Any]", asyncio.current_task())  # never None inside a coroutine
         self.task: asyncio.Task[Any] = task
-        self._cancelling = task.cancelling() if hasattr(task, "cancelling") else 0  # added in Python 3.11
+        # Tasks count their cancellation requests since Python 3.11.
+        self._earlier_requests = task.cancelling() if hasattr(task, "cancelling") else 0
         self._is_cancelled = False
         self.depth = 0
 
@@ -33,5 +34,7 @@ class CancelScope:
         """
         if not self._is_cancelled:
             return False
-        left = self.task.uncancel() if hasattr(self.task, "uncancel") else 0
-        return isinstance(error, asyncio.CancelledError) and left <= self._cancelling
+        pending_requests = 0
+        if hasattr(self.task, "uncancel"):
+            pending_requests = self.task.uncancel()
+        return isinstance(error, asyncio.CancelledError) and pending_requests <= self._earlier_requests

@@ -23,10 +23,12 @@ class AsyncDecorator(BaseDecorator[AbstractAsyncContextManager[object]]):
 
         @functools.wraps(function)
         async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-            lock, lease = self._lock_for(args, kwargs), None
+            lock = self._lock_for(args, kwargs)
+            lease = None
             try:
                 async with lock as lease:
-                    return check_finished(function, await function(*args, **kwargs))
+                    result = await function(*args, **kwargs)
+                    return check_finished(function, result)
             except LockContended:
                 if lease or not self._skips:  # with a lease, the error came from a lock inside the function
                     raise

@@ -17,6 +17,6 @@ class AsyncLoss(BaseLoss[Callable[[], Awaitable[None]]]):
         Returns:
             ``True`` if the lease is lost; ``False`` if it was released.
         """
-        while self._lease._check_ended() is None:
+        while not self._lease._check_ended():
             await self._wait_for_end()  # loop, because the lease may have been extended in the meantime
         return self.is_set()

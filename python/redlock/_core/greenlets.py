@@ -26,5 +26,7 @@ def native_thread_starter() -> Callable[..., Any] | None:
         start = patcher.original("_thread").start_new_thread
     else:
         return None
+
     # uWSGI forks without running Python's hooks. On Linux, the main thread has the ID of the process.
-    return None if threading.get_native_id() in {*_MAIN_THREADS, os.getpid()} else start
+    is_main_thread = threading.get_native_id() in {*_MAIN_THREADS, os.getpid()}
+    return None if is_main_thread else start

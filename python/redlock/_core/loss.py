@@ -12,7 +12,8 @@ class BaseLoss(Generic[Wait]):
     """An event that is set, and truthy, once a lease is known to be lost: at the latest, when the lease expires."""
 
     def __init__(self, lease: BaseLease, wait_for_end: Wait) -> None:
-        self._lease, self._wait_for_end = lease, wait_for_end
+        self._lease = lease
+        self._wait_for_end = wait_for_end
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of {self._lease.name!r:.80}: {self.reason or 'not lost'}>"

@@ -26,7 +26,10 @@ def add(route: BaseRoute, lease: LeaseState) -> None:
 
 
 def _scopes(route: BaseRoute) -> list[object]:
-    """Identify the servers by their addresses, and by the clients, whose host redis-py may change during a block."""
+    """Return two identities for the servers: their addresses, and their clients.
+
+    The addresses match across managers. The clients still match if redis-py changes a client's host during a block.
+    """
     clients = tuple(map(id, route.state.items))
     return [route.server_set.scope, clients]
 

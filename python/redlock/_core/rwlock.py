@@ -42,9 +42,10 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
     def __init__(self, manager: Manager[BaseRoute], name: Any, options: Options) -> None:
         if isinstance(name, list):
             raise TypeError(f"a read-write lock takes one name, not a list: {name!r:.80}")
-        self.name, self._options = name, options
+        self.name = name
+        self._options = options
         self._write: W = self._writer_class(manager, name, options)
-        self._read: R = self._reader_class(manager, name, 1, options)
+        self._read: R = self._reader_class(manager, name, permits=1, options=options)
 
     def __repr__(self) -> str:
         return f"<redlock.{type(self).__name__} object {self.name!r:.80}>"

@@ -23,10 +23,12 @@ class Decorator(BaseDecorator[AbstractContextManager[object]]):
 
         @functools.wraps(function)
         def wrapper(*args: P.args, **kwargs: P.kwargs) -> Any:
-            lock, lease = self._lock_for(args, kwargs), None
+            lock = self._lock_for(args, kwargs)
+            lease = None
             try:
                 with lock as lease:
-                    return check_finished(function, function(*args, **kwargs))
+                    result = function(*args, **kwargs)
+                    return check_finished(function, result)
             except LockContended:
                 if lease or not self._skips:  # with a lease, the error came from a lock inside the function
                     raise

@@ -25,7 +25,8 @@ class Loss(BaseLoss[Callable[[float], None]]):
         """
         if not isinstance(timeout, (int, float)):
             timeout = math.inf if timeout is None else seconds("timeout", timeout)
-        end, lease = now() + timeout, self._lease
-        while lease._check_ended() is None and (left := end - now()) > 0:
-            self._wait_for_end(left)  # loop, because the lease may have been extended in the meantime
+        deadline = now() + timeout
+
+        while not self._lease._check_ended() and (remaining := deadline - now()) > 0:
+            self._wait_for_end(remaining)  # loop, because the lease may have been extended in the meantime
         return self.is_set()
