@@ -5,23 +5,38 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timezone
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple
 
 from redlock._core.types import digest, printable
 from redlock._redlock import SHARED_MARKER, Outcome, majority
 
-Entry: TypeAlias = tuple[bytes, bytes | None, str | None, int | None]
-"""One key on one server: its name, its value (strings only), its type, and its TTL in milliseconds (if any).
-
-A read-locked name has an additional entry of type ``"reader"`` for each reader.
-"""
-
-# The formats of a lease's lock value (src/key.rs) and of redlock-py's. The latter is random letters and digits, so a
-# value that is mostly digits does not match.
-_LEASE_KEY = re.compile(rb"(?:([^\x00-\x1f]{1,256}?):)??redlock/([\w.-]*)/(\d{1,10})/(\d{1,13})/[\w.:@+=/-]{1,256}")
-_PLAIN_KEY = re.compile(rb"(?!(?:\D*\d){16})[A-Za-z0-9]{22}")
+# The format of a lease's lock value. See src/key.rs.
+_LEASE_VALUE = re.compile(
+    rb"(?:(?P<owner>[^\x00-\x1f]{1,256}?):)??"
+    rb"redlock/(?P<host>[\w.-]*)/(?P<pid>\d{1,10})/(?P<since_ms>\d{1,13})/"
+    rb"[\w.:@+=/-]{1,256}"
+)
+# The format of redlock-py's lock value: 22 random letters and digits. A value with 16 or more digits does not match,
+# because it is unlikely to be random.
+_PLAIN_VALUE = re.compile(rb"(?!(?:\D*\d){16})[A-Za-z0-9]{22}")
 # The suffix that the SHORTEN script appends to the lock value when a lock is released within its `min_hold`.
 RELEASED = b":released"
+
+
+class Entry(NamedTuple):
+    """One Redis key on one server. A read-locked name has an additional entry for each reader.
+
+    Attributes:
+        name: The Redis key, including the manager's prefix.
+        value: The stored value, or ``None`` if it is not a string.
+        type: The Redis type, or ``"reader"`` for a reader's entry.
+        ttl_ms: The TTL, or ``None`` if the key never expires.
+    """
+
+    name: bytes
+    value: bytes | None
+    type: str | None
+    ttl_ms: int | None
 
 
 class Holder(NamedTuple):
@@ -61,7 +76,10 @@ class Holder(NamedTuple):
     @property
     def age(self) -> float | None:
         """Seconds since the lock was acquired, or ``None`` if unknown. Subject to clock skew between the two hosts."""
-        return max(0.0, (datetime.now(timezone.utc) - self.since).total_seconds()) if self.since else None
+        if not self.since:
+            return None
+        elapsed = datetime.now(timezone.utc) - self.since
+        return max(0.0, elapsed.total_seconds())
 
     def __str__(self) -> str:
         """Return the owner, host and process ID, or a description of the key if those are unknown."""
@@ -101,9 +119,22 @@ class LockStatus(NamedTuple):
 
     @classmethod
     def _from_holders(cls, name: Any, holders: Iterable[Holder], waiting: int) -> "LockStatus":
-        first, *others = sorted(holders, key=lambda holder: (oldest_first(holder), holder.permit))
-        owner = first.owner or (None if first.host is None else f"{first.host}:{first.pid}")
-        return cls(name, owner, first.since, first.remaining, waiting, first.servers, (first, *others))
+        oldest, *others = sorted(holders, key=lambda holder: (oldest_first(holder), holder.permit))
+        process = None if oldest.host is None else f"{oldest.host}:{oldest.pid}"
+        return cls(
+            name=name,
+            owner=oldest.owner or process,
+            since=oldest.since,
+            remaining=oldest.remaining,
+            waiting=waiting,
+            servers=oldest.servers,
+            holders=(oldest, *others),
+        )
+
+
+def list_entries(outcome: Outcome) -> list[Entry]:
+    """Return the keys that an operation found on the servers."""
+    return [Entry(*fields) for fields in outcome.entries]
 
 
 def oldest_first(held: Holder | LockStatus) -> float:
@@ -111,74 +142,98 @@ def oldest_first(held: Holder | LockStatus) -> float:
     return held.since.timestamp() if held.since else math.inf
 
 
-def is_lease_key(key: bytes) -> bool:
+def is_lease_value(value: bytes) -> bool:
     """Return whether a lock value is in the lease format, which identifies the holder."""
-    return bool(_LEASE_KEY.fullmatch(key))
+    return bool(_LEASE_VALUE.fullmatch(value))
 
 
-def is_lock(key: bytes | None, ttl_ms: int | None) -> bool:
-    """Return whether a value looks like a lock created by this library or redlock-py. Such locks always have a TTL."""
-    if key is None or ttl_ms is None:
+def is_lock(entry: Entry) -> bool:
+    """Return whether a key looks like a lock created by this library or redlock-py. Such locks always have a TTL."""
+    if entry.value is None or entry.ttl_ms is None:
         return False
-    return key == SHARED_MARKER or bool(_PLAIN_KEY.fullmatch(key.removesuffix(RELEASED)) or is_lease_key(key))
+    is_plain = bool(_PLAIN_VALUE.fullmatch(entry.value.removesuffix(RELEASED)))
+    return is_plain or entry.value == SHARED_MARKER or is_lease_value(entry.value)
 
 
 def holders_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, Holder]:
     """Map each Redis key to the holder found on the most servers. All readers together count as one holder."""
-    copies = _group_copies(entry for entry in entries if entry[2] != "reader")
-    most_last = sorted(copies.items(), key=lambda item: len(item[1]))
-    return {name: _build_holder(key, found, quorum) for (name, key), found in most_last}
+    groups = _group_copies(entry for entry in entries if entry.type != "reader")
+    holders = {}
+    # Smallest group first, so that a larger group for the same name replaces it.
+    for name, value in sorted(groups, key=lambda group: len(groups[group])):
+        holders[name] = _build_holder(value, groups[name, value], quorum)
+    return holders
 
 
 def readers_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, list[Holder]]:
     """Map each Redis key to the readers found on any server."""
+    groups = _group_copies(entry for entry in entries if entry.type == "reader")
     readers = defaultdict(list)
-    for (name, key), found in _group_copies(entry for entry in entries if entry[2] == "reader").items():
-        readers[name].append(_build_holder(key, found, quorum)._replace(state="shared", type="string"))
+    for (name, value), copies in groups.items():
+        reader = _build_holder(value, copies, quorum)
+        readers[name].append(reader._replace(state="shared", type="string"))
     return readers
 
 
-def _group_copies(entries: Iterable[Entry]) -> "dict[tuple[bytes, bytes | None], list[_Copy]]":
-    copies = defaultdict(list)
-    for name, key, kind, ttl_ms in entries:
-        copies[name, key and key.removesuffix(RELEASED)].append(_Copy(key, kind, ttl_ms))
-    return copies
+def _group_copies(entries: Iterable[Entry]) -> dict[tuple[bytes, bytes | None], list[Entry]]:
+    """Group the servers' copies of each lock by ``(name, value)``, ignoring the :data:`RELEASED` suffix."""
+    groups = defaultdict(list)
+    for entry in entries:
+        value = None if entry.value is None else entry.value.removesuffix(RELEASED)
+        groups[entry.name, value].append(entry)
+    return groups
 
 
-class _Copy(NamedTuple):
-    """One server's copy of a lock: its value, Redis type and TTL."""
+def _remaining_on_quorum(copies: Sequence[Entry], quorum: int) -> float | None:
+    """Return the seconds until fewer than ``quorum`` copies remain, or ``None`` if that never happens.
 
-    key: bytes | None
-    type: str | None
-    ttl_ms: int | None
+    If there are already fewer, return the shortest TTL.
+    """
+    ttls = [math.inf if entry.ttl_ms is None else entry.ttl_ms for entry in copies]
+    longest = sorted(ttls, reverse=True)[:quorum]
+    ttl_ms = longest[-1]
+    return None if ttl_ms == math.inf else ttl_ms / 1000
 
 
-def _build_holder(key: bytes | None, copies: Sequence[_Copy], quorum: int) -> Holder:
-    ttls = sorted((math.inf if each.ttl_ms is None else each.ttl_ms for each in copies), reverse=True)
-    ttl_ms = ttls[:quorum][-1]
-    remaining = None if ttl_ms == math.inf else ttl_ms / 1000
-    holder = Holder("foreign", 1, None, None, None, None, remaining, len(copies), None, copies[0].type)
-    if key is None or not any(is_lock(each.key, each.ttl_ms) for each in copies):
+def _build_holder(value: bytes | None, copies: Sequence[Entry], quorum: int) -> Holder:
+    """Describe the holder of one lock value, in as much detail as the value's format allows."""
+    holder = Holder(
+        state="foreign",
+        permit=1,
+        owner=None,
+        host=None,
+        pid=None,
+        since=None,
+        remaining=_remaining_on_quorum(copies, quorum),
+        servers=len(copies),
+        digest=None,
+        type=copies[0].type,
+    )
+    if value is None or not any(is_lock(entry) for entry in copies):
         return holder
-    if record := _LEASE_KEY.fullmatch(key):
-        owner, host, pid, since_ms = record.groups()
-        return holder._replace(
-            state="held" if all(each.key == key for each in copies) else "min_hold",
-            owner=owner.decode(errors="replace") if owner else None,
-            host=host.decode(),
-            pid=int(pid),
-            since=datetime.fromtimestamp(int(since_ms) / 1000, timezone.utc),
-            digest=digest(key),
-        )
-    return holder._replace(state="shared" if key == SHARED_MARKER else "unverified", digest=digest(key))
+
+    fields = _LEASE_VALUE.fullmatch(value)
+    if not fields:
+        return holder._replace(state="shared" if value == SHARED_MARKER else "unverified", digest=digest(value))
+
+    has_released_suffix = any(entry.value != value for entry in copies)
+    return holder._replace(
+        state="min_hold" if has_released_suffix else "held",
+        owner=fields["owner"].decode(errors="replace") if fields["owner"] else None,
+        host=fields["host"].decode(),
+        pid=int(fields["pid"]),
+        since=datetime.fromtimestamp(int(fields["since_ms"]) / 1000, timezone.utc),
+        digest=digest(value),
+    )
 
 
 def majority_holders(outcome: Outcome) -> list[Holder]:
     """Return the holders found on a majority of servers when an acquisition gave up, oldest first."""
     quorum = majority(len(outcome.names))
     # The engine did not read TTLs, so treat every value in a lock format as a lock.
-    found = holders_by_name(((name, key, kind, 0) for name, key, kind, _ in outcome.entries), quorum)
-    return sorted((holder for holder in found.values() if holder.servers >= quorum), key=oldest_first)
+    entries = [entry._replace(ttl_ms=0) for entry in list_entries(outcome)]
+    holders = holders_by_name(entries, quorum).values()
+    return sorted((holder for holder in holders if holder.servers >= quorum), key=oldest_first)
 
 
 def describe_holders(holders: Sequence[Holder]) -> str:
