@@ -1,8 +1,8 @@
 """Decorator logic shared by threads and asyncio: choosing the lock for each call."""
 
-import contextlib
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from inspect import Parameter
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 from uuid import UUID
 
@@ -13,7 +13,7 @@ from redlock._redlock import encode, lock_name
 L = TypeVar("L")
 
 # Matches a format-string field, and captures the variable name at its start.
-_FIELD = re.compile(r"\{(\w+)(?:[.\[!:][^{}]*)?\}")
+_FIELD = re.compile(r"\{(?P<variable>\w+)(?:[.\[!:][^{}]*)?\}")
 
 
 class BaseDecorator(Generic[L]):
@@ -30,8 +30,12 @@ class BaseDecorator(Generic[L]):
     def __init__(
         self, create_lock: Callable[[Any], L], name: Any, per: Per | None = None, *, skips: bool = False
     ) -> None:
-        self._create_lock, self._name, self._per, self._skips = create_lock, name, per, skips
+        self._create_lock = create_lock
+        self._name = name
+        self._per = per
+        self._skips = skips
         self._lock = create_lock(name)  # also validates the name and the options
+
         if per is not None and not callable(per):
             raise TypeError(f"per must be a callable that takes the decorated function's arguments, not {per!r:.80}")
         if per and (isinstance(name, list) or getattr(self._lock, "_is_reentrant", False)):
@@ -41,6 +45,7 @@ class BaseDecorator(Generic[L]):
             )
 
     def _reject_direct_use(self, *_: object, **__: object) -> NoReturn:
+        """Raise ``TypeError``, because the caller is using this decorator as if it were a lock."""
         name = f"{as_text(self._name)}:<value>" if self._per else self._name
         if self._skips:
             what = f"skip_if_locked({self._name!r:.80})"
@@ -55,30 +60,47 @@ class BaseDecorator(Generic[L]):
 
     def _check_name(self, function: Callable[..., object]) -> None:
         """Reject a name with one of the function's parameters in braces. Other braces are cluster hash tags."""
-        parameters: Any = ()
-        for name in self._name if isinstance(self._name, list) else [self._name]:
+        names = self._name if isinstance(self._name, list) else [self._name]
+        for name in names:
             text = encode("name", lock_name(name)).decode(errors="replace")
-            if "{" in text:  # reading a signature evaluates annotations, which may import modules
-                with contextlib.suppress(ValueError):  # some built-in functions have no signature
-                    parameters = parameters_of(function)
-            if field := next((found for found in _FIELD.finditer(text) if found[1] in parameters), None):
-                name_part, rest = text[: field.start()].rstrip(":"), text[field.start() :]
-                arguments = ", ".join(str(each.replace(annotation=each.empty)) for each in parameters.values())
-                result = field[1] if rest == f"{{{field[1]}}}" else f"f{rest!r}"
-                remedy = f'"{name_part}", per=lambda {arguments}: {result}'
-                raise ValueError(
-                    f"lock name {name!r:.80} is not a template, so all calls would share one lock; "
-                    f"pass these arguments instead: ({remedy})"
-                )
+            if "{" not in text:
+                continue  # avoid reading the signature: that evaluates annotations, which may import modules
+            try:
+                parameters = parameters_of(function)
+            except ValueError:  # some built-in functions have no signature
+                continue
+
+            for field in _FIELD.finditer(text):
+                if field["variable"] in parameters:
+                    raise ValueError(
+                        f"lock name {name!r:.80} is not a template, so all calls would share one lock; "
+                        f"pass these arguments instead: ({_suggest_arguments(text, field, parameters)})"
+                    )
 
     def _lock_for(self, args: tuple[object, ...], kwargs: dict[str, object]) -> L:
         """Return the lock for one call. ``per`` is limited to types whose text is the same in every process."""
         if not self._per:
             return self._lock
-        part: object = self._per(*args, **kwargs)
-        if isinstance(part, bool) or not isinstance(part, (str, int, UUID)):
-            raise TypeError(f"per must return a str, an int or a UUID, not {type(part).__name__}: {part!r:.80}")
-        part = int(part) if isinstance(part, int) else str(part) if isinstance(part, UUID) else part
+
+        suffix: object = self._per(*args, **kwargs)
+        if isinstance(suffix, bool) or not isinstance(suffix, (str, int, UUID)):
+            raise TypeError(f"per must return a str, an int or a UUID, not {type(suffix).__name__}: {suffix!r:.80}")
+        if isinstance(suffix, int):
+            suffix = int(suffix)  # a subclass, such as an `IntEnum`, has its own repr
+        elif isinstance(suffix, UUID):
+            suffix = str(suffix)
+
         stem = lock_name(self._name)
-        name = encode("name", stem) + b":" + encode("per", part)
+        name = encode("name", stem) + b":" + encode("per", suffix)
         return self._create_lock(name.decode() if isinstance(stem, str) else name)
+
+
+def _suggest_arguments(template: str, field: re.Match[str], parameters: Mapping[str, Parameter]) -> str:
+    """Return the source code to use instead of a template: ``"order", per=lambda id: id`` for ``order:{id}``."""
+    stem = template[: field.start()].rstrip(":")
+    suffix = template[field.start() :]
+    variable = field["variable"]
+
+    lambda_parameters = ", ".join(str(each.replace(annotation=each.empty)) for each in parameters.values())
+    lambda_body = variable if suffix == "{" + variable + "}" else "f" + repr(suffix)
+    return f'"{stem}", per=lambda {lambda_parameters}: {lambda_body}'

@@ -158,19 +158,22 @@ def build_failure_error(
     failed = list_failures(outcome)
     votes = list(zip(outcome.names, outcome.votes, strict=False))
     causes = describe_failures(outcome) or "the TTL elapsed before a majority replied"
-    kind: type[CannotObtainLock]
+    label = format_name(name, prefix)
+
+    error_class: type[CannotObtainLock]
     if outcome.reason == "unfenced":
-        kind, what = FencingUnavailable, f"no fencing token for lock {format_name(name, prefix)}: {causes}"
+        error_class = FencingUnavailable
+        default = f"no fencing token for lock {label}: {causes}"
     elif outcome.reason == "contended":
-        kind, what = (
-            LockContended,
-            f"lock {format_name(name, prefix)} {_describe_contention(outcome, is_reader=is_reader)}",
-        )
-        what += f"; {causes}" if failed else ""
+        error_class = LockContended
+        default = f"lock {label} {_describe_contention(outcome, is_reader=is_reader)}"
+        if failed:
+            default += f"; {causes}"
     else:
+        error_class = QuorumUnavailable
         servers = "a majority of the Redis servers" if len(outcome.names) > 1 else "Redis"
-        kind, what = QuorumUnavailable, f"cannot use {servers} for lock {format_name(name, prefix)}: {causes}"
-    return kind(message or what, name=name, reason=failure_reason(outcome), servers=votes, failed=failed)
+        default = f"cannot use {servers} for lock {label}: {causes}"
+    return error_class(message or default, name=name, reason=failure_reason(outcome), servers=votes, failed=failed)
 
 
 def _describe_contention(outcome: Outcome, *, is_reader: bool) -> str:

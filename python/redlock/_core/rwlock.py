@@ -65,8 +65,8 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
         """
         if self._options.fencing or self._options.has_min_hold:
             option = "fencing" if self._options.fencing else "min_hold"
-            remedy = f"for reads, use rwlock({self.name!r:.80}) without that option"
-            raise ValueError(f"{option} is only for writers, because readers share the lock; {remedy}")
+            advice = f"for reads, use rwlock({self.name!r:.80}) without that option"
+            raise ValueError(f"{option} is only for writers, because readers share the lock; {advice}")
         return self._read
 
     @property
