@@ -50,11 +50,11 @@ def instrument(
     """
     manager.hooks = [*manager.hooks, hook(tracer_provider)]
     is_global = meter_provider in (None, metrics.get_meter_provider())
-    made = _Counts()
+    new_counts = _Counts()
     # Use the `metrics` module as the key for the global provider, which may not be set until later.
-    counts = _COUNTS.setdefault(metrics if is_global else meter_provider, made)
+    counts = _COUNTS.setdefault(metrics if is_global else meter_provider, new_counts)
     counts.add(manager)
-    if counts is made:
+    if counts is new_counts:
         meter = metrics.get_meter("redlock", __version__, meter_provider)
         meter.create_observable_gauge("redlock.held", [counts.held], description="Leases held now.")
         meter.create_observable_counter("redlock.calls", [counts.calls], description="Calls for a lock.")
@@ -80,7 +80,7 @@ def hook(tracer_provider: TracerProvider | None = None) -> Hook:
     tracer = trace.get_tracer("redlock", __version__, tracer_provider)
 
     @contextmanager
-    def traced(call: Call) -> Iterator[None]:
+    def trace_call(call: Call) -> Iterator[None]:
         names = [*map(as_text, call.names)]
         attributes: dict[str, Any] = {"redlock.name": names[0] if len(names) == 1 else names}
         if call.ttl is not None:
@@ -88,12 +88,12 @@ def hook(tracer_provider: TracerProvider | None = None) -> Hook:
         name = f"redlock.{call.operation}"
         with tracer.start_as_current_span(name, kind=trace.SpanKind.CLIENT, attributes=attributes) as span:
             yield
-            _describe(span, call)
+            _record_outcome(span, call)
 
-    return traced
+    return trace_call
 
 
-def _describe(span: Span, call: Call) -> None:
+def _record_outcome(span: Span, call: Call) -> None:
     if call.outcome:
         span.set_attribute("redlock.outcome", call.outcome)
         if call.outcome not in ("acquired", "extended", "released"):
@@ -114,12 +114,12 @@ class _Counts:
 
     def __init__(self) -> None:
         self._managers: dict[Any, weakref.ref[Any]] = {}  # keyed by each manager's counters
-        self._gone: Counter[str] = Counter()
+        self._retired_totals: Counter[str] = Counter()
 
     def add(self, manager: Redlock | AsyncRedlock) -> None:
         """Include a manager in the totals, without keeping it alive."""
         with _MUTEX:
-            self._move_gone()
+            self._retire_dead_managers()
             self._managers[manager._redlock_state.counters] = weakref.ref(manager)
 
     def held(self, _: CallbackOptions) -> Iterable[Observation]:
@@ -133,14 +133,14 @@ class _Counts:
 
     def _sum(self, name: str) -> int:
         with _MUTEX:
-            self._move_gone()
-            total: int = sum((counters.totals()[name] for counters in self._managers), self._gone[name])
+            self._retire_dead_managers()
+            total: int = sum((counters.totals()[name] for counters in self._managers), self._retired_totals[name])
             return total
 
-    def _move_gone(self) -> None:
+    def _retire_dead_managers(self) -> None:
         for counters in [counters for counters, manager in self._managers.items() if manager() is None]:
             del self._managers[counters]
-            self._gone.update({name: counters.totals()[name] for name in (*_OUTCOMES, "lost")})
+            self._retired_totals.update({name: counters.totals()[name] for name in (*_OUTCOMES, "lost")})
 
 
 _COUNTS: weakref.WeakKeyDictionary[Any, _Counts] = weakref.WeakKeyDictionary()

@@ -268,7 +268,7 @@ def test_unverified_certificate_is_error(masters, fronts, authority, doctor):
 
 def judged(check, *masters, ttl=10_000):
     options = argparse.Namespace(ttl=ttl, ignore=[each for each in checks.CHECKS if each != check])
-    return [(each.level, each.server) for each in checks.judge(masters, options) if each.level != "ok"]
+    return [(each.level, each.server) for each in checks.run_checks(masters, options) if each.level != "ok"]
 
 
 @pytest.mark.parametrize("check", ["same-server", "role", "failover", "eviction", "persistence"])
@@ -304,12 +304,12 @@ def test_clock_check_allows_for_latency():
 @pytest.mark.parametrize(
     "facts, found",
     [
-        (Facts("a", host="10.0.0.1", login=True), [("warning", "a")]),
+        (Facts("a", host="10.0.0.1", has_password=True), [("warning", "a")]),
         (Facts("a", host="redis.example"), [("warning", "a")]),
-        (Facts("a", host="127.0.0.1", login=True), []),
+        (Facts("a", host="127.0.0.1", has_password=True), []),
         (Facts("a", host="localhost"), []),
         (Facts("a", host=None), []),
-        (Facts("a", host="10.0.0.1", tls=True), []),
+        (Facts("a", host="10.0.0.1", is_tls_verified=True), []),
     ],
 )
 def test_tls_check_warns_of_unencrypted_remote_connections(facts, found):

@@ -15,7 +15,7 @@ import pytest
 
 import redlock
 from redlock.cli import main, parser
-from redlock.cli.servers import manager
+from redlock.cli.servers import create_manager
 from support.command import WORDS, Command, command, environment, redlock_, urls
 from support.locks import PROMPT, held, nothing_left
 from support.scripted import NIL
@@ -137,7 +137,7 @@ def test_sentinel_url_is_not_split_at_commas(scheme, run):
 def test_restart_guard_is_converted_to_seconds():
     options = parser.build().parse_args(["--redis=redis://h", "lock", "r", TTL, "--restart-guard=1500ms"])
     assert (
-        manager(options)._redlock_state.guards
+        create_manager(options)._redlock_state.guards
         == redlock.Redlock(["redis://h"], restart_guard=1.5)._redlock_state.guards
     )
 

@@ -45,16 +45,16 @@ class Finding(NamedTuple):
     remedy: str = ""
 
 
-class Case(NamedTuple):
+class Deployment(NamedTuple):
     """Input to a check: the facts about each server, and the lock TTL that the user plans to use."""
 
     servers: Sequence[Facts]
     ttl_ms: int
 
     @property
-    def asked(self) -> list[Facts]:
+    def reachable(self) -> list[Facts]:
         """The servers that responded."""
-        return [each for each in self.servers if each.error is None]
+        return [server for server in self.servers if server.error is None]
 
 
 class Check(NamedTuple):
@@ -69,53 +69,53 @@ class Check(NamedTuple):
     """
 
     title: str
-    find: Callable[[Case], Iterator[Finding]]
+    find: Callable[[Deployment], Iterator[Finding]]
     needs: Literal["url", "answer"] = "answer"
     fields: tuple[str, ...] = ()
 
 
-def judge(servers: Sequence[Facts], options: argparse.Namespace) -> list[Finding]:
+def run_checks(servers: Sequence[Facts], options: argparse.Namespace) -> list[Finding]:
     """Run the checks and return their findings, most severe first. A passing check adds one ``ok`` finding."""
-    case = Case(servers, options.ttl)
+    deployment = Deployment(servers, options.ttl)
     left_out = [*options.ignore, *(("count", "same-server", "same-machine") if len(servers) == 1 else ())]
     findings = []
     for name, check in CHECKS.items():
-        if name not in left_out and (case.asked or check.needs == "url"):
-            findings += _findings(name, check, case)
+        if name not in left_out and (deployment.reachable or check.needs == "url"):
+            findings += _run_check(name, check, deployment)
     order: list[Level] = ["error", "warning", "unknown", "ok"]
     return sorted(findings, key=lambda finding: order.index(finding.level))
 
 
-def _findings(name: str, check: Check, case: Case) -> list[Finding]:
+def _run_check(name: str, check: Check, deployment: Deployment) -> list[Finding]:
     known, found = [], []
-    for each in case.servers:
-        missing = [field for field in check.fields if field not in each.info]
-        if missing and each.error is None:
-            what = f"INFO does not report {', '.join(missing)}" if each.info else "INFO is not allowed"
-            found.append(_unknown(name, each, what))
+    for server in deployment.servers:
+        missing = [field for field in check.fields if field not in server.info]
+        if missing and server.error is None:
+            what = f"INFO does not report {', '.join(missing)}" if server.info else "INFO is not allowed"
+            found.append(_unknown_finding(name, server, what))
         else:
-            known.append(each)
-    found += check.find(case._replace(servers=known))
-    title = check.title.format(each="the server" if len(case.servers) == 1 else "each server")
+            known.append(server)
+    found += check.find(deployment._replace(servers=known))
+    title = check.title.format(each="the server" if len(deployment.servers) == 1 else "each server")
     return found or [Finding(name, "ok", None, title)]
 
 
-def _reachable(case: Case) -> Iterator[Finding]:
-    for each in case.servers:
-        if each.error is not None:
+def _check_connectivity(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.servers:
+        if server.error is not None:
             yield Finding(
                 "connectivity",
                 "error",
-                each.name,
-                f"is unavailable: {each.error}",
+                server.name,
+                f"is unavailable: {server.error}",
                 "the server cannot grant locks"
-                + (", so fewer additional failures can be tolerated" if case.servers[1:] else ""),
+                + (", so fewer additional failures can be tolerated" if deployment.servers[1:] else ""),
                 "start the server, allow network access to it, or correct the URL and credentials",
             )
 
 
-def _count(case: Case) -> Iterator[Finding]:
-    if (count := len(case.servers)) % 2 == 0:
+def _check_count(deployment: Deployment) -> Iterator[Finding]:
+    if (count := len(deployment.servers)) % 2 == 0:
         yield Finding(
             "count",
             "warning",
@@ -126,11 +126,11 @@ def _count(case: Case) -> Iterator[Finding]:
         )
 
 
-def _distinct(case: Case) -> Iterator[Finding]:
-    by_run: dict[str, list[str]] = defaultdict(list)
-    for each in case.asked:
-        by_run[str(each.info["run_id"])].append(each.name)
-    for names in by_run.values():
+def _check_same_server(deployment: Deployment) -> Iterator[Finding]:
+    by_run_id: dict[str, list[str]] = defaultdict(list)
+    for server in deployment.reachable:
+        by_run_id[str(server.info["run_id"])].append(server.name)
+    for names in by_run_id.values():
         if len(names) > 1:
             yield Finding(
                 "same-server",
@@ -140,8 +140,8 @@ def _distinct(case: Case) -> Iterator[Finding]:
                 "the server gets several votes, so a lock can be acquired without a true majority",
                 "list each server once, with a single database",
             )
-    for cluster in {each.cluster for each in case.asked} - {None}:
-        if len(names := [each.name for each in case.asked if each.cluster == cluster]) > 1:
+    for cluster in {server.cluster for server in deployment.reachable} - {None}:
+        if len(names := [server.name for server in deployment.reachable if server.cluster == cluster]) > 1:
             yield Finding(
                 "same-server",
                 "error",
@@ -152,12 +152,12 @@ def _distinct(case: Case) -> Iterator[Finding]:
             )
 
 
-def _machines(case: Case) -> Iterator[Finding]:
+def _check_same_machine(deployment: Deployment) -> Iterator[Finding]:
     by_host: dict[str, list[str]] = defaultdict(list)
-    for each in case.servers:
-        by_host["Unix domain sockets" if each.host is None else each.host].append(each.name)
+    for server in deployment.servers:
+        by_host["Unix domain sockets" if server.host is None else server.host].append(server.name)
     for host, names in by_host.items():
-        if len(names) > 1 and not all(each.by_sentinels for each in case.servers if each.name in names):
+        if len(names) > 1 and not all(server.uses_sentinel for server in deployment.servers if server.name in names):
             yield Finding(
                 "same-machine",
                 "warning",
@@ -168,29 +168,29 @@ def _machines(case: Case) -> Iterator[Finding]:
             )
 
 
-def _role(case: Case) -> Iterator[Finding]:
-    for each in case.asked:
-        if each.info["role"] == "slave":
+def _check_role(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.reachable:
+        if server.info["role"] == "slave":
             yield Finding(
                 "role",
                 "error",
-                each.name,
+                server.name,
                 "is a replica",
                 "a read-only replica cannot grant locks, and a writable replica loses its locks when it resynchronizes",
                 "list the master instead, or promote the replica with REPLICAOF NO ONE",
             )
 
 
-def _failover(case: Case) -> Iterator[Finding]:
-    for each in case.asked:
-        replicas = int(each.info["connected_slaves"])
+def _check_failover(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.reachable:
+        replicas = int(server.info["connected_slaves"])
         if not replicas:
             continue
-        automatic = each.info.get("cluster_enabled") or each.sentinels or each.by_sentinels
+        automatic = server.info.get("cluster_enabled") or server.sentinels or server.uses_sentinel
         how = "fails over automatically to" if automatic else "has"
-        if len(case.servers) == 1 and each.info.get("cluster_enabled"):
+        if len(deployment.servers) == 1 and server.info.get("cluster_enabled"):
             remedy = f"use min_replicas={replicas} (--min-replicas) and fencing tokens in all clients"
-        elif len(case.servers) == 1:
+        elif len(deployment.servers) == 1:
             remedy = f"use min_replicas={replicas} and restart_guard (--min-replicas, --restart-guard) in all clients"
         else:
             remedy = "remove the replicas: the other servers already provide redundancy"
@@ -198,66 +198,66 @@ def _failover(case: Case) -> Iterator[Finding]:
         yield Finding(
             "failover",
             "warning",
-            each.name,
+            server.name,
             f"{how} {replicas} replica{'s' if replicas > 1 else ''}",
             "replication is asynchronous: a promoted replica may be missing a lock and grant it a second time",
             remedy,
         )
 
 
-def _eviction(case: Case) -> Iterator[Finding]:
-    for each in case.asked:
-        limit, policy = int(each.info["maxmemory"]), str(each.info["maxmemory_policy"])
+def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.reachable:
+        limit, policy = int(server.info["maxmemory"]), str(server.info["maxmemory_policy"])
         if limit and policy != "noeviction":
             yield Finding(
                 "eviction",
                 "error",
-                each.name,
+                server.name,
                 f"evicts keys when memory is full: {policy}",
                 "locks are keys with a TTL, so a held lock can be evicted and then acquired by another client",
                 "run CONFIG SET maxmemory-policy noeviction, and update the configuration file to match",
             )
-        elif limit and int(each.info["used_memory"]) > limit * 0.9:
+        elif limit and int(server.info["used_memory"]) > limit * 0.9:
             yield Finding(
                 "eviction",
                 "warning",
-                each.name,
+                server.name,
                 "is close to its memory limit",
                 "the server cannot grant locks once memory is full",
                 "raise maxmemory, or move other data off the server",
             )
 
 
-def _persistence(case: Case) -> Iterator[Finding]:
-    for each in case.asked:
-        otherwise = (
-            "use fencing tokens" if each.info.get("cluster_enabled") else "use restart_guard=True in all clients"
+def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.reachable:
+        alternative = (
+            "use fencing tokens" if server.info.get("cluster_enabled") else "use restart_guard=True in all clients"
         )
-        if not int(each.info["aof_enabled"]):
+        if not int(server.info["aof_enabled"]):
             yield Finding(
                 "persistence",
                 "warning",
-                each.name,
+                server.name,
                 "has no append-only file",
                 "a restart loses held locks, which other clients can then acquire",
-                f"set appendonly yes and appendfsync always, or {otherwise}",
+                f"set appendonly yes and appendfsync always, or {alternative}",
             )
-        elif (fsync := (each.config or {}).get("appendfsync")) is None:
-            yield _unknown("persistence", each, "CONFIG is not allowed, so appendfsync is unknown")
+        elif (fsync := (server.config or {}).get("appendfsync")) is None:
+            yield _unknown_finding("persistence", server, "CONFIG is not allowed, so appendfsync is unknown")
         elif fsync != "always":
             yield Finding(
                 "persistence",
                 "warning",
-                each.name,
+                server.name,
                 f"does not fsync every write: appendfsync {fsync}",
                 "a power failure loses recently acquired locks, which other clients can then acquire",
-                f"set appendfsync always, or {otherwise}",
+                f"set appendfsync always, or {alternative}",
             )
 
 
-def _clocks(case: Case) -> Iterator[Finding]:
-    told = [each for each in case.asked if each.offset_ms is not None]
-    offsets = [(each.name, each.offset_ms or 0.0, each.offset_error_ms) for each in told]
+def _check_clock(deployment: Deployment) -> Iterator[Finding]:
+    told = [server for server in deployment.reachable if server.offset_ms is not None]
+    offsets = [(server.name, server.offset_ms or 0.0, server.offset_error_ms) for server in told]
     clocks = [("this machine", 0.0, 0.0), *offsets]
     middle = statistics.median(offset for _, offset, _ in clocks) if offsets[1:] else 0.0  # a median needs 3 clocks
     for name, offset, error in clocks if offsets else []:
@@ -271,63 +271,63 @@ def _clocks(case: Case) -> Iterator[Finding]:
                 "each server expires locks by its own clock, so a clock jump makes locks expire early or late",
                 "run an NTP client that slews the clock instead of stepping it",
             )
-    for each in case.asked:
-        if each.offset_ms is None:
-            yield _unknown("clock", each, "TIME is not allowed")
+    for server in deployment.reachable:
+        if server.offset_ms is None:
+            yield _unknown_finding("clock", server, "TIME is not allowed")
 
 
-def _latency(case: Case) -> Iterator[Finding]:
-    timeout = min(case.ttl_ms / 2, ROUND_TIMEOUT_MS)
-    for each in case.asked:
-        p99 = percentile(each.round_trips_ms, 99)
+def _check_latency(deployment: Deployment) -> Iterator[Finding]:
+    timeout = min(deployment.ttl_ms / 2, ROUND_TIMEOUT_MS)
+    for server in deployment.reachable:
+        p99 = percentile(server.round_trips_ms, 99)
         if p99 is None:
-            yield _unknown("latency", each, "GET is not allowed")
+            yield _unknown_finding("latency", server, "GET is not allowed")
         elif p99 > timeout / 5:
             yield Finding(
                 "latency",
                 "error" if p99 > timeout else "warning",
-                each.name,
-                f"has high latency: p50 {format_duration(percentile(each.round_trips_ms, 50))}, "
+                server.name,
+                f"has high latency: p50 {format_duration(percentile(server.round_trips_ms, 50))}, "
                 f"p99 {format_duration(p99)}",
-                f"with a TTL of {format_duration(case.ttl_ms)}, a call waits up to {format_duration(timeout)} for a "
+                f"with a TTL of {format_duration(deployment.ttl_ms)}, a call waits up to {format_duration(timeout)} for a "
                 "reply, and slow replies reduce the lock's validity",
                 "move the server closer to its clients, check SLOWLOG, or use a longer TTL",
             )
 
 
-def _rights(case: Case) -> Iterator[Finding]:
-    for each in case.asked:
-        if each.denied is None:
-            yield _unknown("acl", each, "ACL DRYRUN is not allowed or not supported (it requires Redis 7)")
-        elif missing := sorted(f"+{command}" for command in each.denied):
+def _check_acl(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.reachable:
+        if server.denied is None:
+            yield _unknown_finding("acl", server, "ACL DRYRUN is not allowed or not supported (it requires Redis 7)")
+        elif missing := sorted(f"+{command}" for command in server.denied):
             features = [name for name, rights in ACL_PERMISSIONS.items() if set(rights.split()).intersection(missing)]
             yield Finding(
                 "acl",
                 "error" if BASIC in features else "warning",
-                each.name,
+                server.name,
                 f"does not grant the user {' '.join(missing)}",
                 f"these permissions are required for: {'; '.join(features)}",
                 "grant them with ACL SETUSER; if the user is restricted to a key pattern, pass a matching --name",
             )
 
 
-def _commands(case: Case) -> Iterator[Finding]:
-    for each in case.asked:
-        if each.has_eval is None:
-            if each.trial is None or not {"lock", "release"}.isdisjoint(each.trial):
-                yield _unknown("commands", each, "COMMAND INFO is not allowed")
-        elif not each.has_eval:
+def _check_commands(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.reachable:
+        if server.has_eval is None:
+            if server.test_lock_errors is None or not {"lock", "release"}.isdisjoint(server.test_lock_errors):
+                yield _unknown_finding("commands", server, "COMMAND INFO is not allowed")
+        elif not server.has_eval:
             yield Finding(
                 "commands",
                 "error",
-                each.name,
+                server.name,
                 "does not support the EVAL command",
                 "locks require Lua scripts, so this server is not used for locking",
                 "remove the rename-command directive for EVAL, or use another server",
             )
 
 
-_WHY_TRIED = {
+_FAILED_STEP_EFFECTS = {
     "lock": "the server cannot grant locks",
     "extend": "leases cannot be extended, so they expire after their TTL",
     "status": "`status` and `locked` do not work",
@@ -335,46 +335,48 @@ _WHY_TRIED = {
 }
 
 
-def _trial(case: Case) -> Iterator[Finding]:
-    for each in case.asked:
-        for step, reply in (each.trial or {}).items():
+def _check_test_lock(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.reachable:
+        for step, reply in (server.test_lock_errors or {}).items():
             yield Finding(
                 "test-lock",
                 "error" if step in ("lock", "release") else "warning",
-                each.name,
+                server.name,
                 f"failed the {step} step: {reply}",
-                _WHY_TRIED[step],
+                _FAILED_STEP_EFFECTS[step],
                 "check the user's ACL permissions; if the user is restricted to a key pattern, pass a matching --name",
             )
 
 
-def _encryption(case: Case) -> Iterator[Finding]:
-    for each in case.servers:
-        if each.is_delegated:
+def _check_tls(deployment: Deployment) -> Iterator[Finding]:
+    for server in deployment.servers:
+        if server.is_delegated:
             what = "has a certificate, key or setting that rustls does not support; falling back to redis-py"
             why = "calls are slower, waiters poll, renewals need the GIL, and restart_guard and min_replicas don't work"
             remedy = "use X.509 v3 certificates with a subjectAltName, signed with SHA-256 by an RSA or P-256 key"
-            yield Finding("tls", "warning", each.name, what, why, remedy)
-        if each.tls is False:
+            yield Finding("tls", "warning", server.name, what, why, remedy)
+        if server.is_tls_verified is False:
             yield Finding(
                 "tls",
                 "error",
-                each.name,
+                server.name,
                 "is accessed without certificate verification",
                 "an attacker on the network can impersonate the server and obtain the password",
                 "remove ssl_cert_reqs and ssl_check_hostname, and set ssl_ca_certs to your CA file",
             )
-        elif each.tls is None and each.is_remote:
-            what = "receives the password unencrypted" if each.login else "is accessed without TLS or a password"
+        elif server.is_tls_verified is None and server.is_remote:
+            what = (
+                "receives the password unencrypted" if server.has_password else "is accessed without TLS or a password"
+            )
             why = (
                 "other machines on the network can read the password"
-                if each.login
+                if server.has_password
                 else "any client can acquire or release any lock"
             )
-            yield Finding("tls", "warning", each.name, what, why, "use a rediss:// URL and a dedicated ACL user")
+            yield Finding("tls", "warning", server.name, what, why, "use a rediss:// URL and a dedicated ACL user")
 
 
-def _installed(_case: Case) -> Iterator[Finding]:
+def _check_installed(_deployment: Deployment) -> Iterator[Finding]:
     for other in ("redlock-py", "redlock"):
         try:
             version, files = metadata.version(other), metadata.files(other)
@@ -392,11 +394,11 @@ def _installed(_case: Case) -> Iterator[Finding]:
         )
 
 
-def _unknown(check: str, each: Facts, what: str) -> Finding:
+def _unknown_finding(check: str, server: Facts, what: str) -> Finding:
     return Finding(
         check,
         "unknown",
-        each.name,
+        server.name,
         f"could not be checked: {what}",
         "",
         f"connect as a user with more permissions, or check manually and pass --ignore {check}",
@@ -404,19 +406,21 @@ def _unknown(check: str, each: Facts, what: str) -> Finding:
 
 
 CHECKS = {
-    "connectivity": Check("{each} is reachable", _reachable, "url"),
-    "count": Check("the number of servers is odd", _count, "url"),
-    "same-server": Check("no server is listed twice", _distinct, fields=("run_id",)),
-    "same-machine": Check("the servers are on different machines", _machines, "url"),
-    "role": Check("{each} is a master", _role, fields=("role",)),
-    "failover": Check("locks cannot be lost in a failover to a replica", _failover, fields=("connected_slaves",)),
-    "eviction": Check("locks cannot be evicted", _eviction, fields=("maxmemory", "maxmemory_policy", "used_memory")),
-    "persistence": Check("locks survive a restart", _persistence, fields=("aof_enabled",)),
-    "clock": Check("{each}'s clock agrees with the local clock", _clocks),
-    "latency": Check("{each}'s latency is low enough", _latency),
-    "acl": Check("the user has the ACL permissions for every feature", _rights),
-    "commands": Check("{each} supports Lua scripts", _commands),
-    "test-lock": Check("a test lock was acquired, extended and released on {each}", _trial),
-    "tls": Check("no password is sent unencrypted to a remote host", _encryption, "url"),
-    "installed": Check("no conflicting `redlock` package is installed", _installed, "url"),
+    "connectivity": Check("{each} is reachable", _check_connectivity, "url"),
+    "count": Check("the number of servers is odd", _check_count, "url"),
+    "same-server": Check("no server is listed twice", _check_same_server, fields=("run_id",)),
+    "same-machine": Check("the servers are on different machines", _check_same_machine, "url"),
+    "role": Check("{each} is a master", _check_role, fields=("role",)),
+    "failover": Check("locks cannot be lost in a failover to a replica", _check_failover, fields=("connected_slaves",)),
+    "eviction": Check(
+        "locks cannot be evicted", _check_eviction, fields=("maxmemory", "maxmemory_policy", "used_memory")
+    ),
+    "persistence": Check("locks survive a restart", _check_persistence, fields=("aof_enabled",)),
+    "clock": Check("{each}'s clock agrees with the local clock", _check_clock),
+    "latency": Check("{each}'s latency is low enough", _check_latency),
+    "acl": Check("the user has the ACL permissions for every feature", _check_acl),
+    "commands": Check("{each} supports Lua scripts", _check_commands),
+    "test-lock": Check("a test lock was acquired, extended and released on {each}", _check_test_lock),
+    "tls": Check("no password is sent unencrypted to a remote host", _check_tls, "url"),
+    "installed": Check("no conflicting `redlock` package is installed", _check_installed, "url"),
 }

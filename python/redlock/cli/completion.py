@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ZERO_OR_MORE
 from typing import TYPE_CHECKING, Any
 
-from redlock.cli.output import DONE
+from redlock.cli.output import SUCCESS
 from redlock.cli.parser import build, subcommands
 
 if TYPE_CHECKING:
@@ -54,4 +54,4 @@ def completion(options: argparse.Namespace) -> int:
             elif not action.option_strings and not action.choices:
                 described.complete = {"zsh": "_nothing"}  # otherwise zsh lists the options without completing any
     print(shtab.complete(parser, options.shell, preamble=PREAMBLES[options.shell]))  # noqa: T201
-    return DONE
+    return SUCCESS

@@ -15,8 +15,8 @@ import sys
 
 from redlock import CannotObtainLock
 from redlock.cli import parser as _parser
-from redlock.cli.output import NOT_DONE, USAGE, CannotWriteError, Output, as_in_shells, write
-from redlock.cli.process import end_by
+from redlock.cli.output import FAILURE, USAGE, CannotWriteError, Output, shell_exit_code, write
+from redlock.cli.process import exit_by_signal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -41,42 +41,42 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     """
     _open_closed_streams()
     parser = _parser.build()
-    options, others = parser.parse_known_args(argv)
-    options.others = others
+    options, unparsed = parser.parse_known_args(argv)
+    options.unparsed = unparsed
     logger = logging.getLogger("redlock")
-    level, log = logger.level, logging.StreamHandler() if options.verbose else _Log(Output(options))
+    level, log = logger.level, logging.StreamHandler() if options.verbose else _WarningHandler(Output(options))
     if options.verbose:
         log.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         logger.setLevel(logging.DEBUG)
     logger.addHandler(logging.NullHandler())  # otherwise Python prints records logged after `log` is removed
     logger.addHandler(log)
     try:
-        code = _call(options)
+        code = _run_subcommand(options)
     except (Warning, CannotObtainLock, TypeError, ValueError, OverflowError) as error:
         Output(options).error(str(error))
         code = USAGE
     except KeyboardInterrupt as interruption:
         code = -(interruption.args[0] if interruption.args else signal.SIGINT)  # Python's own handler passes no args
     except BrokenPipeError:  # the reader closed the pipe
-        _drop(sys.stdout)
+        _discard_output(sys.stdout)
         code = _BROKEN_PIPE
     except CannotWriteError as error:
-        _drop(sys.stdout)
+        _discard_output(sys.stdout)
         write(f"error: {error}", sys.stderr)  # even with --json, because stdout is unusable
-        code = NOT_DONE
+        code = FAILURE
     finally:
         logger.removeHandler(log)
         logger.setLevel(level)
         try:
             sys.stderr.flush()
         except OSError:
-            _drop(sys.stderr)
+            _discard_output(sys.stderr)
     if code < 0 and argv is None:
-        end_by(-code)
-    sys.exit(as_in_shells(code))
+        exit_by_signal(-code)
+    sys.exit(shell_exit_code(code))
 
 
-class _Log(logging.Handler):
+class _WarningHandler(logging.Handler):
     """Log handler that prints warnings about an outage during a wait or release, a short TTL, or a duplicate server.
 
     Other records are dropped, because the subcommands report those events themselves.
@@ -84,15 +84,15 @@ class _Log(logging.Handler):
 
     def __init__(self, out: Output) -> None:
         super().__init__()
-        self._out, self._has_told_of_twins = out, False
+        self._out, self._has_reported_duplicate = out, False
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
         if _event(record) in {"waiting", "unanswered_release", "short_ttl"}:
             write(json.dumps({"warning": text}) if self._out.json else f"warning: {text}", sys.stderr)
-        elif _event(record) == "duplicate_server" and not self._has_told_of_twins:
+        elif _event(record) == "duplicate_server" and not self._has_reported_duplicate:
             self._out.warn(f"warning: {text}")
-            self._has_told_of_twins = True
+            self._has_reported_duplicate = True
 
 
 def _event(record: logging.LogRecord) -> str | None:
@@ -109,16 +109,16 @@ def _open_closed_streams() -> None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, flags), mode, errors="backslashreplace"))
 
 
-def _drop(stream: TextIO) -> None:
+def _discard_output(stream: TextIO) -> None:
     """Discard a stream's unwritten output. Otherwise Python retries the write at shutdown and exits with code 120."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
 
 
-def _call(options: argparse.Namespace) -> int:
+def _run_subcommand(options: argparse.Namespace) -> int:
     if options.function == _parser.DEMO:
         from redlock import demo  # noqa: PLC0415 - only this subcommand needs the module
 
-        return demo.main(options.others)
+        return demo.main(options.unparsed)
     module, name = options.function.split(".")
     # Import lazily, so that `redlock lock` in a script doesn't pay for the doctor's imports.
     code: int = getattr(importlib.import_module(f"redlock.cli.{module}"), name)(options)

@@ -13,7 +13,7 @@ _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _MAX_DAYS = 1_000  # a single OS wait cannot be much longer
 _MIN_TTL_MS = 3  # a shorter TTL leaves no validity after the drift allowance
 _NUMBER = re.compile(r"\d+(?:\.\d+)?")
-_TEXT = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
+_NUMBER_WITH_UNIT = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)")
 
 
 class BareNumber(int):
@@ -30,14 +30,14 @@ def milliseconds(text: str) -> int:
     Raises:
         argparse.ArgumentTypeError: ``text`` is not a duration, or exceeds 1000 days.
     """
-    found = _TEXT.fullmatch(text)
-    if not found:
+    match = _NUMBER_WITH_UNIT.fullmatch(text)
+    if not match:
         if text == "0":
             return 0
         if _NUMBER.fullmatch(text):
             raise argparse.ArgumentTypeError(f"{text}: missing unit; did you mean {text}s?")
         raise argparse.ArgumentTypeError(f"invalid duration: {text!r} (examples: 500ms, 10s, 2m, 1h)")
-    ms = float(found[1]) * _UNITS_MS[found[2]]
+    ms = float(match[1]) * _UNITS_MS[match[2]]
     if ms > _MAX_DAYS * _UNITS_MS["d"]:
         raise argparse.ArgumentTypeError(f"{text}: expected at most {_MAX_DAYS}d")
     return round(ms)
@@ -69,7 +69,7 @@ def ttl(text: str) -> int:
     """
     # Bare numbers are rejected. For those below the minimum, report the minimum instead of the missing unit.
     short = bare_milliseconds(text) if re.fullmatch(r"-\d+|[012]", text) else milliseconds(text)
-    return _lasting(text, short)
+    return _check_min_ttl(text, short)
 
 
 def bare_ttl(text: str) -> int:
@@ -79,10 +79,10 @@ def bare_ttl(text: str) -> int:
         argparse.ArgumentTypeError: ``text`` is neither a valid duration nor an integer, or is too short to leave any
             validity.
     """
-    return _lasting(text, bare_milliseconds(text))
+    return _check_min_ttl(text, bare_milliseconds(text))
 
 
-def _lasting(text: str, ms: int) -> int:
+def _check_min_ttl(text: str, ms: int) -> int:
     if ms < _MIN_TTL_MS:
         raise argparse.ArgumentTypeError(f"{text}: expected at least {_MIN_TTL_MS}ms")
     return ms

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from typing import Any, TextIO
 
-DONE, NOT_DONE, USAGE, OUTAGE = 0, 1, 2, 3
+SUCCESS, FAILURE, USAGE, OUTAGE = 0, 1, 2, 3
 
 CONTENDED = "the lock is already held"
 NO_MAJORITY = "cannot use a majority of the Redis servers"
@@ -33,7 +33,7 @@ class Output:
         # With `redlock run`, stdout belongs to the child process.
         self._results = sys.stderr if hasattr(options, "command") else sys.stdout
 
-    def say(self, text: str) -> None:
+    def info(self, text: str) -> None:
         """Print a routine message, such as a lock conflict, to stderr. Suppressed by ``--quiet`` and ``--json``."""
         if not self.quiet:
             self.warn(text)
@@ -43,18 +43,18 @@ class Output:
         if not self.json:
             write("\n".join([text, *(f"  {server}: {reply}" for server, reply in servers)]), sys.stderr)
 
-    def result(self, facts: dict[str, Any], text: str = "") -> None:
-        """Print the result: ``facts`` with ``--json``, otherwise ``text`` if non-empty."""
+    def result(self, fields: dict[str, Any], text: str = "") -> None:
+        """Print the result: ``fields`` with ``--json``, otherwise ``text`` if non-empty."""
         if self.json:
-            write(json.dumps(facts), self._results)
+            write(json.dumps(fields), self._results)
         elif text:
             write(text, sys.stdout)
 
-    def error(self, text: str, servers: Sequence[tuple[str, str]] = (), **facts: Any) -> None:
+    def error(self, text: str, servers: Sequence[tuple[str, str]] = (), **fields: Any) -> None:
         """Print an error and each server's reply to stderr, or as a JSON object with an ``error`` key."""
         self.warn(f"error: {text}", servers)
         if self.json:
-            self.result({"error": text, **facts, **({"servers": votes(servers)} if servers else {})})
+            self.result({"error": text, **fields, **({"servers": replies_as_json(servers)} if servers else {})})
 
     def outage(self, name: str, servers: Sequence[tuple[str, str]]) -> int:
         """Report that no majority of servers is usable, with each server's reply, and return the exit code."""
@@ -86,12 +86,12 @@ def write(text: str, stream: TextIO) -> None:
         raise CannotWriteError(f"cannot write to standard output: {error.strerror}") from None
 
 
-def as_in_shells(code: int) -> int:
+def shell_exit_code(code: int) -> int:
     """Convert -n, meaning terminated by signal n, to the shell convention of 128 + n. Other codes are unchanged."""
     return code if code >= 0 else 128 - code
 
 
-def votes(servers: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
+def replies_as_json(servers: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
     """Convert ``(server, reply)`` pairs to their JSON representation."""
     return [{"server": server, "said": reply} for server, reply in servers]
 
@@ -107,7 +107,7 @@ def colorize(text: str, color: str, *, on: bool) -> str:
     return f"\x1b[{_COLORS[color]}m{text}\x1b[0m" if on and text else text
 
 
-def table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, color: bool = False) -> str:
+def format_table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, color: bool = False) -> str:
     """Format a text table. A heading that starts with ``>`` marks a right-aligned column."""
     names = [heading.lstrip(">") for heading in headings]
     body = [list(row) for row in rows]

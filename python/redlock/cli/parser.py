@@ -59,22 +59,22 @@ class Parser(argparse.ArgumentParser):
             namespace: the object that receives the parsed values.
         """
         if not self.runs_command or args is None:
-            options, others = super().parse_known_args(args, namespace)
-            self._refuse(options, others)
-            return options, others
+            options, unknown = super().parse_known_args(args, namespace)
+            self._reject_unknown(options, unknown)
+            return options, unknown
         words = list(args)
         end = words.index("--") if "--" in words else len(words)
-        options, others = super().parse_known_args(words[:end], namespace)
-        self._refuse(options, others)
+        options, unknown = super().parse_known_args(words[:end], namespace)
+        self._reject_unknown(options, unknown)
         options.command = words[end + 1 :]
         if not options.command:
             self.error("expected a command after --")
-        return options, others
+        return options, unknown
 
-    def _refuse(self, options: Any, others: Sequence[str]) -> None:
+    def _reject_unknown(self, options: Any, unknown: Sequence[str]) -> None:
         # Report unknown arguments from the subcommand's parser, so that the error shows the relevant usage line.
-        if others and options.function != DEMO:
-            self.error(f"unrecognized arguments: {' '.join(others)}")
+        if unknown and options.function != DEMO:
+            self.error(f"unrecognized arguments: {' '.join(unknown)}")
 
 
 def build() -> Parser:
@@ -90,7 +90,17 @@ def build() -> Parser:
     parser.set_defaults(verbose=False, prefix=os.environ.get("REDLOCK_PREFIX", ""))
     _add_common(parser, "redis")
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    for add in (_run, _lock, _unlock, _extend, _status, _list, _doctor, _demo, _completion):
+    for add in (
+        _add_run,
+        _add_lock,
+        _add_unlock,
+        _add_extend,
+        _add_status,
+        _add_list,
+        _add_doctor,
+        _add_demo,
+        _add_completion,
+    ):
         add(commands)
     return parser
 
@@ -127,26 +137,26 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
     )
 
 
-def _add(commands: Any, name: str, function: str, short: str, text: str = "") -> Parser:
+def _add_subcommand(commands: Any, name: str, function: str, summary: str, text: str = "") -> Parser:
     """Add a subcommand and return its parser.
 
     Args:
         commands: the object returned by ``add_subparsers``.
         name: the subcommand's name.
         function: the handler, as ``module.function`` within this package.
-        short: the one-line summary for the list of subcommands.
+        summary: the one-line summary for the list of subcommands.
         text: the help text. The first paragraph is printed before the options, and the rest after them.
     """
     before, _, after = textwrap.dedent(text).strip().partition("\n\n")
     parser: Parser = commands.add_parser(
         name,
-        help=short,
-        description=before or f"{short[0].upper()}{short[1:]}.",
+        help=summary,
+        description=before or f"{summary[0].upper()}{summary[1:]}.",
         epilog=after or None,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.set_defaults(function=function)
-    parser.man_short_description = short
+    parser.man_short_description = summary
     _add_common(parser, "more_redis")
     return parser
 
@@ -220,8 +230,8 @@ def _exit_code(text: str) -> int:
     return int(text)
 
 
-def _run(commands: Any) -> None:
-    parser = _add(commands, "run", "run.run", "run a command while holding a lock", RUN)
+def _add_run(commands: Any) -> None:
+    parser = _add_subcommand(commands, "run", "run.run", "run a command while holding a lock", RUN)
     parser.usage = "redlock run [options] NAME -- COMMAND [ARGUMENT ...]"
     parser.runs_command = True
     parser.add_argument(
@@ -248,7 +258,11 @@ def _run(commands: Any) -> None:
         help="acquire a shared (read) lock, like flock -s",
     )
     parser.add_argument(
-        "--permits", type=_positive, default=1, metavar="N", help="allow up to N concurrent holders (default: 1)"
+        "--permits",
+        type=_positive_integer,
+        default=1,
+        metavar="N",
+        help="allow up to N concurrent holders (default: 1)",
     )
     parser.add_argument(
         "--min-hold",
@@ -297,8 +311,8 @@ examples:
 """
 
 
-def _lock(commands: Any) -> None:
-    parser = _add(commands, "lock", "locks.lock", "acquire a lock and print its value", LOCK)
+def _add_lock(commands: Any) -> None:
+    parser = _add_subcommand(commands, "lock", "locks.lock", "acquire a lock and print its value", LOCK)
     parser.add_argument(
         "--retry-count", type=int, default=3, metavar="N", help="number of retries; -1 is unlimited (default: 3)"
     )
@@ -337,8 +351,8 @@ examples:
 """
 
 
-def _unlock(commands: Any) -> None:
-    parser = _add(commands, "unlock", "locks.unlock", "release a lock", UNLOCK)
+def _add_unlock(commands: Any) -> None:
+    parser = _add_subcommand(commands, "unlock", "locks.unlock", "release a lock", UNLOCK)
     _add_name(parser)
     parser.add_argument("key", metavar="KEY", nargs="?", help="lock value printed by `redlock lock`; omit with --force")
     parser.add_argument("--force", action="store_true", help="release the lock without its KEY")
@@ -352,8 +366,8 @@ examples:
 """
 
 
-def _extend(commands: Any) -> None:
-    parser = _add(commands, "extend", "locks.extend", "extend a lock", EXTEND)
+def _add_extend(commands: Any) -> None:
+    parser = _add_subcommand(commands, "extend", "locks.extend", "extend a lock", EXTEND)
     _add_guards(parser)
     _add_name(parser)
     parser.add_argument("key", metavar="KEY", help="lock value printed by `redlock lock`")
@@ -378,16 +392,16 @@ exit codes:
 """
 
 
-def _no_url(text: str) -> str:
+def _name_or_pattern(text: str) -> str:
     """Reject a server URL passed as a lock name, which would otherwise be reported as not held."""
     if re.match(r"(redis|valkey|unix)[+\w]*://", text):
         raise argparse.ArgumentTypeError("expected a lock name, not a URL; pass servers with --redis URL")
     return text
 
 
-def _status(commands: Any) -> None:
-    parser = _add(commands, "status", "status.status", "show who holds a lock, and since when", STATUS)
-    parser.add_argument("name", type=_no_url, metavar="NAME", help="lock name")
+def _add_status(commands: Any) -> None:
+    parser = _add_subcommand(commands, "status", "status.status", "show who holds a lock, and since when", STATUS)
+    parser.add_argument("name", type=_name_or_pattern, metavar="NAME", help="lock name")
 
 
 # -- other subcommands -------------------------------------------------------------------------------------------------
@@ -404,18 +418,18 @@ examples:
 """
 
 
-def _positive(text: str) -> int:
+def _positive_integer(text: str) -> int:
     if not text.isdecimal() or int(text) < 1:
         raise argparse.ArgumentTypeError(f"{text}: expected a positive integer")
     return int(text)
 
 
-def _list(commands: Any) -> None:
-    parser = _add(commands, "list", "status.list_locks", "list held locks", LIST)
+def _add_list(commands: Any) -> None:
+    parser = _add_subcommand(commands, "list", "status.list_locks", "list held locks", LIST)
     parser.add_argument(
         "pattern",
         nargs="?",
-        type=_no_url,
+        type=_name_or_pattern,
         default="*",
         metavar="PATTERN",
         help="glob pattern for lock names (default: *)",
@@ -440,8 +454,10 @@ examples:
 """
 
 
-def _doctor(commands: Any) -> None:
-    parser = _add(commands, "doctor", "doctor.doctor", "check for settings that can break locks in production", DOCTOR)
+def _add_doctor(commands: Any) -> None:
+    parser = _add_subcommand(
+        commands, "doctor", "doctor.doctor", "check for settings that can break locks in production", DOCTOR
+    )
     parser.add_argument("urls", nargs="*", metavar="URL", help="server URLs (default: see --redis)")
     parser.add_argument(
         "--ttl",
@@ -459,11 +475,15 @@ def _doctor(commands: Any) -> None:
         "--ignore", action="append", default=[], metavar="CHECK", help="omit the findings of CHECK; can be repeated"
     )
     parser.add_argument(
-        "--samples", type=_positive, default=50, metavar="N", help="number of round trips to measure (default: 50)"
+        "--samples",
+        type=_positive_integer,
+        default=50,
+        metavar="N",
+        help="number of round trips to measure (default: 50)",
     )
 
 
-def _demo(commands: Any) -> None:
+def _add_demo(commands: Any) -> None:
     # The demo parses its own arguments, including --help.
     demo = commands.add_parser("demo", add_help=False, help="run locks on five local servers while two of them fail")
     demo.set_defaults(function=DEMO)
@@ -481,8 +501,10 @@ examples:
 """
 
 
-def _completion(commands: Any) -> None:
-    parser = _add(commands, "completion", "completion.completion", "print a shell completion script", COMPLETION)
+def _add_completion(commands: Any) -> None:
+    parser = _add_subcommand(
+        commands, "completion", "completion.completion", "print a shell completion script", COMPLETION
+    )
     parser.add_argument("shell", choices=["bash", "zsh", "fish"])
 
 

@@ -10,10 +10,10 @@ from redis.retry import Retry
 
 from redlock._clients.redis_py.clients import client, connect
 from redlock._core.checks import parameters_of
-from redlock.cli.servers import checked
+from redlock.cli.servers import validate_urls
 
 
-def probes(given: list[str], timeout: float) -> list[Any]:
+def create_probes(given: list[str], timeout: float) -> list[Any]:
     """Return one redis-py client per server, configured for diagnostic commands.
 
     Each command returns or raises within ``timeout``. Retries are disabled, because they would take more than ten
@@ -27,7 +27,7 @@ def probes(given: list[str], timeout: float) -> list[Any]:
     Raises:
         ValueError: a URL is invalid.
     """
-    clients: list[Any] = list(connect(checked(given), client))
+    clients: list[Any] = list(connect(validate_urls(given), client))
     for each in clients:
         settings = each.connection_pool.connection_kwargs
         for name in ("socket_timeout", "socket_connect_timeout"):

@@ -22,12 +22,12 @@ _SCHEMES = (
     *("redis", "rediss", "valkey", "valkeys", "unix", "redis+unix"),
     *("redis+sentinel", "rediss+sentinel", "valkey+sentinel", "valkeys+sentinel"),
 )
-_UNREADABLE = (
+_CANNOT_PARSE = (
     "cannot parse the credentials, host or port; percent-encode special characters in credentials "
     "(space as %20, comma as %2C, / as %2F, ? as %3F, # as %23, @ as %40)"
 )
 # Prefixes of the standard library's error messages that quote part of a URL.
-_QUOTING = ("Port ", "Invalid IPv6", "netloc ", "'utf-8'")
+_URL_QUOTING_ERRORS = ("Port ", "Invalid IPv6", "netloc ", "'utf-8'")
 
 
 def urls(options: argparse.Namespace) -> list[str]:
@@ -44,7 +44,7 @@ def _given_urls(options: argparse.Namespace) -> list[str]:
     if given:
         return given
     if options.urls_file is not None:
-        return _from_file(options.urls_file)
+        return _read_urls_file(options.urls_file)
     text = os.environ.get("REDLOCK_URLS")
     if text is None:
         raise ValueError("no servers configured: set REDLOCK_URLS, or pass --redis URL or --urls-file FILE")
@@ -54,7 +54,7 @@ def _given_urls(options: argparse.Namespace) -> list[str]:
     return found
 
 
-def _from_file(path: str) -> list[str]:
+def _read_urls_file(path: str) -> list[str]:
     try:
         text = sys.stdin.read() if path == STDIN else Path(path).read_text()
     except OSError as error:
@@ -65,7 +65,9 @@ def _from_file(path: str) -> list[str]:
     return found
 
 
-def manager(options: argparse.Namespace, retry_count: float | None = None, retry_delay: float | None = None) -> Redlock:
+def create_manager(
+    options: argparse.Namespace, retry_count: float | None = None, retry_delay: float | None = None
+) -> Redlock:
     """Create a lock manager for the configured servers.
 
     Args:
@@ -78,10 +80,10 @@ def manager(options: argparse.Namespace, retry_count: float | None = None, retry
         ValueError: a URL is invalid, or :func:`urls` failed.
     """
     guards = {"min_replicas": options.min_replicas, "restart_guard": options.restart_guard}
-    return Redlock(checked(urls(options)), retry_count, retry_delay, prefix=os.fsencode(options.prefix), **guards)
+    return Redlock(validate_urls(urls(options)), retry_count, retry_delay, prefix=os.fsencode(options.prefix), **guards)
 
 
-def checked(given: list[str]) -> list[str]:
+def validate_urls(given: list[str]) -> list[str]:
     """Validate the URLs and return them unchanged.
 
     Errors identify a URL by position, because any part of a malformed URL may belong to a password.
@@ -90,25 +92,25 @@ def checked(given: list[str]) -> list[str]:
         ValueError: a URL is invalid.
     """
     for number, url in enumerate(given, 1):
-        if what := _mistake(url):
-            raise ValueError(f"server {number} of {len(given)}: {what}")
+        if error := _find_url_error(url):
+            raise ValueError(f"server {number} of {len(given)}: {error}")
     return given
 
 
-def _mistake(url: str) -> str | None:
+def _find_url_error(url: str) -> str | None:
     scheme, _, rest = url.partition("://")
     if scheme not in _SCHEMES:
         return f"unsupported URL scheme; expected one of {', '.join(_SCHEMES)}"
-    place = re.split("[/?#]", rest)[0]
-    if not scheme.endswith("unix") and "@" in rest[len(place) :].partition("=")[0]:
-        return _UNREADABLE
+    authority = re.split("[/?#]", rest)[0]
+    if not scheme.endswith("unix") and "@" in rest[len(authority) :].partition("=")[0]:
+        return _CANNOT_PARSE
     try:
         Redlock([url])
     except Warning as warning:
         text = str(warning)
         if "unexpected keyword argument" in text:
             return "unknown option in the URL"
-        return _UNREADABLE if text.startswith(_QUOTING) else text
+        return _CANNOT_PARSE if text.startswith(_URL_QUOTING_ERRORS) else text
     return None
 
 
@@ -117,7 +119,7 @@ def lock_name(options: argparse.Namespace) -> bytes:
     return os.fsencode(options.name)
 
 
-def ask(manager: Redlock, operation: Operation) -> tuple[Outcome, list[tuple[str, str]]]:
+def run_operation(manager: Redlock, operation: Operation) -> tuple[Outcome, list[tuple[str, str]]]:
     """Run an operation and return the outcome with each server's reply, which the public API does not expose."""
     outcome = manager._redlock_route().run(operation)
     return outcome, replies(outcome)

@@ -10,7 +10,7 @@ from redlock import QuorumUnavailable
 from redlock._core.types import printable
 from redlock.cli import servers
 from redlock.cli.durations import format_duration
-from redlock.cli.output import DONE, NOT_DONE, Output, table, use_color
+from redlock.cli.output import FAILURE, SUCCESS, Output, format_table, use_color
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -27,38 +27,38 @@ _HEADINGS = ("NAME", "HOLDER", ">AGE", ">LEFT", ">WAITING", ">SERVERS")
 
 def status(options: argparse.Namespace) -> int:
     """Run ``redlock status`` and return the exit code."""
-    out, manager = Output(options), servers.manager(options)
+    out, manager = Output(options), servers.create_manager(options)
     try:
-        found = manager.status(servers.lock_name(options))
+        lock = manager.status(servers.lock_name(options))
     except QuorumUnavailable as error:
         return out.outage(options.name, error.servers)
-    if found is None:
+    if lock is None:
         out.result({"name": options.name, "held": False, "holders": []}, f"{printable(options.name)}: free")
-        return NOT_DONE
-    out.result(as_json(found), describe(found, len(servers.names(manager))))
-    return DONE
+        return FAILURE
+    out.result(as_json(lock), describe(lock, len(servers.names(manager))))
+    return SUCCESS
 
 
 def list_locks(options: argparse.Namespace) -> int:
     """Run ``redlock list`` and return the exit code."""
-    out, manager = Output(options), servers.manager(options)
+    out, manager = Output(options), servers.create_manager(options)
     try:
         with _Progress() as progress:
-            found = manager.locks(os.fsencode(options.pattern), on_progress=progress.show)
+            lock = manager.locks(os.fsencode(options.pattern), on_progress=progress.show)
     except QuorumUnavailable as error:
         return out.outage(options.pattern, error.servers)
-    count = len(servers.names(manager))
-    rows = [row for each in found for row in _rows(each, count)]
-    text = table(_HEADINGS, rows, color=use_color()) if rows else "no locks"
-    out.result({"locks": [as_json(each) for each in found]}, text)
-    return DONE
+    server_count = len(servers.names(manager))
+    rows = [row for each in lock for row in _rows(each, server_count)]
+    text = format_table(_HEADINGS, rows, color=use_color()) if rows else "no locks"
+    out.result({"locks": [as_json(each) for each in lock]}, text)
+    return SUCCESS
 
 
 class _Progress:
     """Terminal progress line that counts scanned keys during a slow listing. Erased on exit."""
 
     def __init__(self) -> None:
-        self._due, self._width = time.monotonic() + PROGRESS_DELAY, 0
+        self._next_update_at, self._width = time.monotonic() + PROGRESS_DELAY, 0
 
     def __enter__(self) -> _Progress:  # noqa: PYI034 - `Self` needs Python 3.11
         return self
@@ -68,9 +68,9 @@ class _Progress:
             self._write(f"{' ' * self._width}\r")
 
     def show(self, keys: int) -> None:
-        if time.monotonic() >= self._due and sys.stderr.isatty():
+        if time.monotonic() >= self._next_update_at and sys.stderr.isatty():
             text = f"scanning: {keys:,} keys so far"
-            self._due, self._width = time.monotonic() + PROGRESS_INTERVAL, len(text)
+            self._next_update_at, self._width = time.monotonic() + PROGRESS_INTERVAL, len(text)
             self._write(text)
 
     @staticmethod
@@ -78,75 +78,87 @@ class _Progress:
         print(f"\r{text}", end="", file=sys.stderr, flush=True)  # noqa: T201
 
 
-def describe(found: LockStatus, count: int) -> str:
-    """Format a lock's status as text. ``count`` is the total number of servers."""
+def describe(lock: LockStatus, server_count: int) -> str:
+    """Format a lock's status as text. ``server_count`` is the total number of servers."""
 
     def hold(holder: Holder) -> str:
-        left = "never expires" if holder.remaining is None else f"{_duration(holder.remaining)} left"
-        return f"{describe_holder(holder)}, {left}" + (f", on {holder.servers} of {count} servers" if count > 1 else "")
+        left = "never expires" if holder.remaining is None else f"{_format_seconds(holder.remaining)} left"
+        return f"{describe_holder(holder)}, {left}" + (
+            f", on {holder.servers} of {server_count} servers" if server_count > 1 else ""
+        )
 
-    name = printable(_name(found))
-    waiting = f"; {_count(found.waiting, 'process', 'processes')} waiting" if found.waiting else ""
-    if not has_several(found):
-        return f"{name}: {hold(found.holders[0])}{waiting}"
-    places = "".join(f"\n  {_place(each)}: {hold(each)}" for each in found.holders)
-    if found.holders[0].state == "shared":
-        return f"{name}: {_count(len(found.holders), 'reader', 'readers')}{waiting}{places}"
-    return f"{name}: {_count(len(found.holders), 'permit', 'permits')} held{waiting}{places}"
+    name = printable(_decode_name(lock))
+    waiting = f"; {_format_count(lock.waiting, 'process', 'processes')} waiting" if lock.waiting else ""
+    if not has_permits_or_readers(lock):
+        return f"{name}: {hold(lock.holders[0])}{waiting}"
+    places = "".join(f"\n  {_holder_label(each)}: {hold(each)}" for each in lock.holders)
+    if lock.holders[0].state == "shared":
+        return f"{name}: {_format_count(len(lock.holders), 'reader', 'readers')}{waiting}{places}"
+    return f"{name}: {_format_count(len(lock.holders), 'permit', 'permits')} held{waiting}{places}"
 
 
 def describe_holder(holder: Holder) -> str:
     """Format a holder, with the acquisition time if known."""
     if holder.since is None:
         return f"held by {holder}"
-    since = f"since {holder.since:%Y-%m-%d %H:%M:%S} UTC ({_duration(holder.age)} ago)"
+    since = f"since {holder.since:%Y-%m-%d %H:%M:%S} UTC ({_format_seconds(holder.age)} ago)"
     return (
         f"released by {holder}, kept by min_hold {since}" if holder.state == "min_hold" else f"held by {holder} {since}"
     )
 
 
-def as_json(found: LockStatus) -> dict[str, Any]:
+def as_json(lock: LockStatus) -> dict[str, Any]:
     """Convert a lock's status for JSON output. Durations are in seconds, and ``since`` is an ISO 8601 timestamp."""
 
     def times(holder: Holder) -> dict[str, Any]:
         return {"since": holder.since and holder.since.isoformat(), "age": holder.age}
 
-    holders = [each._asdict() | times(each) for each in found.holders]
-    return found._asdict() | {"name": _name(found), "held": True, **times(found.holders[0]), "holders": holders}
+    holders = [each._asdict() | times(each) for each in lock.holders]
+    return lock._asdict() | {"name": _decode_name(lock), "held": True, **times(lock.holders[0]), "holders": holders}
 
 
-def _rows(found: LockStatus, count: int) -> Iterator[tuple[str, ...]]:
+def _rows(lock: LockStatus, server_count: int) -> Iterator[tuple[str, ...]]:
     """Yield a lock's table row, followed by one row per holder for a semaphore or a read lock."""
 
     def row(name: str, holder: Holder, waiting: str) -> tuple[str, ...]:
         who = f"min_hold of {holder}" if holder.state == "min_hold" else str(holder)
-        return name, who, _duration(holder.age), _duration(holder.remaining), waiting, f"{holder.servers}/{count}"
+        return (
+            name,
+            who,
+            _format_seconds(holder.age),
+            _format_seconds(holder.remaining),
+            waiting,
+            f"{holder.servers}/{server_count}",
+        )
 
-    name, waiting = printable(_name(found)), _count(found.waiting, "process", "processes") if found.waiting else ""
-    if has_several(found):
-        kind = "reader" if found.holders[0].state == "shared" else "holder"
-        yield name, _count(len(found.holders), kind, f"{kind}s"), "", "", waiting, ""
-        yield from (row(f"  {_place(each)}", each, "") for each in found.holders)
+    name, waiting = (
+        printable(_decode_name(lock)),
+        _format_count(lock.waiting, "process", "processes") if lock.waiting else "",
+    )
+    if has_permits_or_readers(lock):
+        kind = "reader" if lock.holders[0].state == "shared" else "holder"
+        yield name, _format_count(len(lock.holders), kind, f"{kind}s"), "", "", waiting, ""
+        yield from (row(f"  {_holder_label(each)}", each, "") for each in lock.holders)
     else:
-        yield row(name, found.holders[0], waiting)
+        yield row(name, lock.holders[0], waiting)
 
 
-def has_several(found: LockStatus) -> bool:
+def has_permits_or_readers(lock: LockStatus) -> bool:
     """Return whether the lock has readers or holds a permit beyond the first, which alone looks like a mutex."""
-    return any(each.permit > 1 or each.state == "shared" for each in found.holders)
+    return any(each.permit > 1 or each.state == "shared" for each in lock.holders)
 
 
-def _place(holder: Holder) -> str:
+def _holder_label(holder: Holder) -> str:
     return "reader" if holder.state == "shared" else f"permit {holder.permit}"
 
 
-def _name(found: LockStatus) -> str:
-    return os.fsdecode(found.name)
+def _decode_name(lock: LockStatus) -> str:
+    return os.fsdecode(lock.name)
 
 
-def _duration(seconds: float | None) -> str:
+def _format_seconds(seconds: float | None) -> str:
     return format_duration(None if seconds is None else seconds * 1000)
 
 
-def _count(number: int, one: str, several: str) -> str:
+def _format_count(number: int, one: str, several: str) -> str:
     return f"{number} {one if number == 1 else several}"

@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from redlock.demo.score import STEPS, Phase, PlainView, Score, View
-from redlock.demo.servers import Server, read, running_servers, server_binary
-from redlock.demo.workers import Workers, handling
+from redlock.demo.servers import Server, poll_all, running_servers, server_binary
+from redlock.demo.workers import Workers, signal_handler
 
-REFRESH = 0.1  # seconds between server polls
+POLL_INTERVAL = 0.1  # seconds between server polls
 MIN_SECONDS = 5
 MAX_WORKERS = 50
 
@@ -37,7 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         The exit code: 0 if no lock ever had two holders and every phase made progress, otherwise 1; 2 if the platform
         is unsupported or there is no server binary; 130 after Ctrl-C.
     """
-    options = _options(argv)
+    options = _parse_options(argv)
     if not hasattr(signal, "SIGSTOP"):
         print("redlock demo requires SIGSTOP, so it works only on Linux, macOS and WSL", file=sys.stderr)
         return 2
@@ -49,11 +49,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         score = _run(binary, options)
     except KeyboardInterrupt:
         return 130
-    print(score.verdict())
+    print(score.summary())
     return int(score.failed)
 
 
-def _options(argv: Sequence[str] | None) -> argparse.Namespace:
+def _parse_options(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="redlock demo",
         description="Run competing workers against five local servers while two of the servers fail.",
@@ -74,20 +74,20 @@ def _run(binary: str, options: argparse.Namespace) -> Score:
     score = Score(phases, phases[0])
     with contextlib.ExitStack() as stack:
         # Clean up the servers even if the terminal is closed or a supervisor terminates the demo.
-        stack.enter_context(handling(_exit, signal.SIGTERM, signal.SIGHUP))
-        stack.enter_context(handling(signal.default_int_handler, signal.SIGINT))
+        stack.enter_context(signal_handler(_exit, signal.SIGTERM, signal.SIGHUP))
+        stack.enter_context(signal_handler(signal.default_int_handler, signal.SIGINT))
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="redlock-demo-")))
         servers = stack.enter_context(running_servers(binary, directory))
         workers = stack.enter_context(contextlib.closing(Workers(options.workers, servers, directory)))
         # Runs first on exit, so that a second Ctrl-C cannot interrupt the cleanup.
         stack.callback(signal.signal, signal.SIGINT, signal.SIG_IGN)
         workers.wait_ready()
-        with _view(score, servers, options) as view:
-            _play(workers, servers, score, view, options.seconds)
+        with _create_view(score, servers, options) as view:
+            _run_steps(workers, servers, score, view, options.seconds)
         workers.stop()
         for section in workers.reports(timeout=5):
             score.add(section)
-        score.close(workers.counted())
+        score.reconcile(workers.sum_counters())
     return score
 
 
@@ -95,7 +95,7 @@ def _exit(signum: int, _frame: object) -> None:
     raise SystemExit(128 + signum)
 
 
-def _view(score: Score, servers: Sequence[Server], options: argparse.Namespace) -> View:
+def _create_view(score: Score, servers: Sequence[Server], options: argparse.Namespace) -> View:
     if not options.plain and sys.stdout.isatty():
         if importlib.util.find_spec("rich"):
             view: View = importlib.import_module("redlock.demo.live").LiveView(score, servers, options.seconds)
@@ -104,7 +104,7 @@ def _view(score: Score, servers: Sequence[Server], options: argparse.Namespace) 
     return PlainView(score)
 
 
-def _play(workers: Workers, servers: Sequence[Server], score: Score, view: View, seconds: float) -> None:
+def _run_steps(workers: Workers, servers: Sequence[Server], score: Score, view: View, seconds: float) -> None:
     start = time.monotonic()
     for number, step in enumerate(STEPS):
         score.phase = score.phases[number]
@@ -112,7 +112,7 @@ def _play(workers: Workers, servers: Sequence[Server], score: Score, view: View,
         view.begin(time.monotonic() - start, step)
         deadline = start + seconds * (number + 1) / len(STEPS)
         while time.monotonic() < deadline:
-            for section in workers.reports(REFRESH):
+            for section in workers.reports(POLL_INTERVAL):
                 score.add(section)
-            read(servers)
+            poll_all(servers)
             view.update(time.monotonic() - start)

@@ -20,7 +20,7 @@ STATES = {
     "frozen": Text("❄ frozen", "bold cyan"),
     "starting": Text("◌ init", "yellow"),
 }
-WORKERS = ("cyan", "magenta", "yellow", "green", "blue", "red")
+WORKER_COLORS = ("cyan", "magenta", "yellow", "green", "blue", "red")
 WIDTH = 80
 
 
@@ -55,9 +55,9 @@ class LiveView:
 
     def update(self, elapsed: float) -> None:
         """Redraw the table."""
-        self._live.update(self._picture(min(elapsed, self._seconds)), refresh=True)
+        self._live.update(self._render(min(elapsed, self._seconds)), refresh=True)
 
-    def _picture(self, elapsed: float) -> RenderableType:
+    def _render(self, elapsed: float) -> RenderableType:
         top = Table.grid(padding=(0, 3))
         top.add_row(self._server_table(), self._lock_table())
         body = Group(self._headline(elapsed), "", top, "", self._phase_table())
@@ -81,7 +81,7 @@ class LiveView:
     def _lock_table(self) -> Table:
         table = _table("lock", "holder", ">  sections")
         for lock, section in sorted(self._score.last.items()):
-            holder = Text(f"worker {section.worker}", WORKERS[section.worker % len(WORKERS)])
+            holder = Text(f"worker {section.worker}", WORKER_COLORS[section.worker % len(WORKER_COLORS)])
             table.add_row(lock, holder, str(self._score.sections[lock]))
         return table
 

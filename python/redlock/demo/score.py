@@ -26,7 +26,7 @@ STEPS = (
     Step("server 2 is killed (SIGKILL) and loses its locks", "one killed", lambda servers: servers[1].kill()),
     Step("server 4 is frozen (SIGSTOP) and stops responding", "one killed, one frozen", lambda m: m[3].freeze()),
     Step("server 2 restarts with no data", "one back, one frozen", lambda servers: servers[1].start()),
-    Step("server 4 resumes (SIGCONT)", "all five up again", lambda servers: servers[3].thaw()),
+    Step("server 4 resumes (SIGCONT)", "all five up again", lambda servers: servers[3].resume()),
 )
 
 
@@ -36,14 +36,18 @@ class Phase:
 
     title: str
     sections: int = 0
-    pairs_ms: list[float] = field(default_factory=list)
+    lock_unlock_ms: list[float] = field(default_factory=list)
 
     def row(self) -> tuple[str, str, str]:
         """Return the section count, and the p50 and p99 of lock+unlock in milliseconds, as text."""
-        return str(self.sections), _format(self.pairs_ms, 50), _format(self.pairs_ms, 99)
+        return (
+            str(self.sections),
+            _format_percentile(self.lock_unlock_ms, 50),
+            _format_percentile(self.lock_unlock_ms, 99),
+        )
 
 
-def _format(sample: Sequence[float], percent: int) -> str:
+def _format_percentile(sample: Sequence[float], percent: int) -> str:
     ms = percentile(sample, percent)
     return "-" if ms is None else f"{ms:.2f}"
 
@@ -61,12 +65,12 @@ class Score:
     def add(self, section: Section) -> None:
         """Record one completed critical section."""
         self.phase.sections += 1
-        self.phase.pairs_ms.append(section.pair_ms)
+        self.phase.lock_unlock_ms.append(section.lock_unlock_ms)
         self.sections[section.lock] += 1
-        self.overlaps += not section.clean
+        self.overlaps += not section.was_exclusive
         self.last[section.lock] = section
 
-    def close(self, counted: int) -> None:
+    def reconcile(self, counted: int) -> None:
         """Reconcile the reports with ``counted``, the total in the files. Each lost update counts as an overlap."""
         self.overlaps += abs(self.sections.total() - counted)
 
@@ -75,7 +79,7 @@ class Score:
         """Whether a lock ever had two holders, or some phase made no progress."""
         return bool(self.overlaps) or not all(phase.sections for phase in self.phases)
 
-    def verdict(self) -> str:
+    def summary(self) -> str:
         """Return a one-line summary of the results."""
         idle = [phase.title for phase in self.phases if not phase.sections]
         text = f"{self.sections.total()} critical sections, {self.overlaps} overlaps"
@@ -107,18 +111,18 @@ class PlainView:
 
     def __exit__(self, *error: object) -> None:
         """Print the results of the last phase."""
-        self._conclude()
+        self._print_phase_results()
 
     def begin(self, elapsed: float, step: Step) -> None:
         """Print the results of the previous phase, then announce the new step."""
-        self._conclude()
+        self._print_phase_results()
         print(f"{elapsed:5.1f} s  {step.text}", flush=True)
         self._shown = self._score.phase
 
     def update(self, elapsed: float) -> None:
         """Do nothing, because printed lines cannot be updated."""
 
-    def _conclude(self) -> None:
+    def _print_phase_results(self) -> None:
         if self._shown is not None:
             sections, p50, p99 = self._shown.row()
             print(f"         {sections} sections; lock+unlock p50 {p50}, p99 {p99} ms")

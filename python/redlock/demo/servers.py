@@ -69,20 +69,20 @@ class Server:
             self._process.send_signal(signal.SIGSTOP)
             self._frozen = True
 
-    def thaw(self) -> None:
+    def resume(self) -> None:
         """Resume a frozen server."""
         if self._process is not None:
             self._process.send_signal(signal.SIGCONT)
             self._frozen = False
 
-    def read(self) -> None:
+    def poll(self) -> None:
         """Poll the server and update ``reading``. Each socket operation times out after 50 ms."""
         try:
-            self.reading = self._ask()
+            self.reading = self._query()
         except OSError:
             self.reading = Reading("frozen" if self._frozen else "down")
 
-    def _ask(self) -> Reading:
+    def _query(self) -> Reading:
         with socket.create_connection(("127.0.0.1", self.port), timeout=0.05) as connection:
             start = time.perf_counter()
             connection.sendall(b"PING\r\n")
@@ -128,14 +128,14 @@ def running_servers(binary: str, directory: Path, count: int = SERVERS) -> Itera
             if time.monotonic() > deadline:
                 raise TimeoutError(f"{binary}: not all {count} servers started within {START_TIMEOUT:g} s")
             time.sleep(0.02)
-            read(servers)
+            poll_all(servers)
         yield servers
     finally:
         for server in servers:
             server.kill()
 
 
-def read(servers: Sequence[Server]) -> None:
+def poll_all(servers: Sequence[Server]) -> None:
     """Poll every server and update its ``reading``."""
     for server in servers:
-        server.read()
+        server.poll()

@@ -28,32 +28,32 @@ class Section(NamedTuple):
 
     worker: int
     lock: str
-    clean: bool
-    pair_ms: float
+    was_exclusive: bool
+    lock_unlock_ms: float
     """Time for an uncontended lock and unlock just before this section, which isolates the cost of a majority."""
 
 
-def _work(worker: int, urls: list[str], directory: str, pipe: Connection) -> None:
+def _run_worker(worker: int, urls: list[str], directory: str, pipe: Connection) -> None:
     """Run critical sections through the redlock-py API until the demo sends a stop message."""
     # Silence warnings about unreachable servers, because the demo already shows their state.
     logging.getLogger("redlock").addHandler(logging.NullHandler())
     dlm = Redlock(urls, retry_count=20, retry_delay=0.05)
     rng = random.Random(worker)  # noqa: S311 - picks locks and hold times, which are not secret
-    _pair_ms(dlm, f"demo:own:{worker}")
+    _time_lock_unlock(dlm, f"demo:own:{worker}")
     pipe.send(READY)
     while not pipe.poll():
-        pair_ms = _pair_ms(dlm, f"demo:own:{worker}")
+        lock_unlock_ms = _time_lock_unlock(dlm, f"demo:own:{worker}")
         name = rng.choice(LOCKS)
         lock = dlm.lock(f"demo:{name}", TTL)
         if not lock:
             continue
-        clean = _critical_section(Path(directory, name), f"worker-{worker}", rng.uniform(*HOLD))
+        was_exclusive = _critical_section(Path(directory, name), f"worker-{worker}", rng.uniform(*HOLD))
         dlm.unlock(lock)
-        pipe.send(Section(worker, name, clean, pair_ms))
+        pipe.send(Section(worker, name, was_exclusive, lock_unlock_ms))
     pipe.close()
 
 
-def _pair_ms(dlm: Redlock, name: str) -> float:
+def _time_lock_unlock(dlm: Redlock, name: str) -> float:
     start = time.perf_counter()
     lock = dlm.lock(name, TTL)
     if lock:
@@ -61,7 +61,7 @@ def _pair_ms(dlm: Redlock, name: str) -> float:
     return (time.perf_counter() - start) * 1000
 
 
-def _critical_section(path: Path, me: str, hold: float) -> bool:
+def _critical_section(path: Path, worker_name: str, hold: float) -> bool:
     """Increment the counter in a file, marking the file with this worker's name for ``hold`` seconds.
 
     Returns:
@@ -69,11 +69,11 @@ def _critical_section(path: Path, me: str, hold: float) -> bool:
     """
     before = path.read_text().split()
     count = before[0] if before else "0"
-    path.write_text(f"{count} {me}")
+    path.write_text(f"{count} {worker_name}")
     time.sleep(hold)
     after = path.read_text().split()
     path.write_text(f"{int(count) + 1} {FREE}")
-    return before == [count, FREE] and after == [count, me]
+    return before == [count, FREE] and after == [count, worker_name]
 
 
 class Workers:
@@ -88,10 +88,10 @@ class Workers:
         urls = [server.url for server in servers]
         # Spawn workers instead of forking. They ignore Ctrl-C from the start, because the demo stops them itself.
         context = multiprocessing.get_context("spawn")
-        with handling(signal.SIG_IGN, signal.SIGINT):
+        with signal_handler(signal.SIG_IGN, signal.SIGINT):
             for worker in range(1, count + 1):
                 ours, theirs = context.Pipe()
-                process = context.Process(target=_work, args=(worker, urls, str(directory), theirs), daemon=True)
+                process = context.Process(target=_run_worker, args=(worker, urls, str(directory), theirs), daemon=True)
                 process.start()
                 theirs.close()
                 self._pipes.append(ours)
@@ -134,7 +134,7 @@ class Workers:
             process.kill()
             process.join()
 
-    def counted(self) -> int:
+    def sum_counters(self) -> int:
         """Return the sum of the counters in the files. Overlapping holders lose updates, making the sum too low."""
         return sum(int((self._directory / name).read_text().split()[0]) for name in LOCKS)
 
@@ -148,7 +148,9 @@ def _receive(pipe: Connection) -> Section | None:
 
 
 @contextlib.contextmanager
-def handling(handler: Callable[[int, FrameType | None], object] | signal.Handlers, *signums: int) -> Iterator[None]:
+def signal_handler(
+    handler: Callable[[int, FrameType | None], object] | signal.Handlers, *signums: int
+) -> Iterator[None]:
     """Install ``handler`` for the given signals for the duration of the ``with`` block."""
     previous = [(signum, signal.signal(signum, handler)) for signum in signums]
     try:

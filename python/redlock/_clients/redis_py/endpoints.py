@@ -16,7 +16,7 @@ from redlock._clients.redis_py.introspection import (
     PATCHABLE_METHODS,
     is_async_client,
     is_library_class,
-    is_redis_py,
+    is_library_method,
     is_unbound,
 )
 from redlock._clients.redis_py.logins import SharedProvider
@@ -37,7 +37,7 @@ from redlock._core.types import Item, SupportsSetEval
 from redlock._redlock import Endpoint
 
 # The attributes involved in sending lock commands. The engine replaces a subclass only if none is overridden.
-_CALLED = frozenset({
+_COMMAND_ATTRIBUTES = frozenset({
     *PATCHABLE_METHODS, "get", "pttl", "_eval", "_execute_command", "_send_command_parse_response", "parse_response",
     "on_connect", "connection_pool", "__getattribute__",
 })  # fmt: skip
@@ -63,8 +63,10 @@ def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endp
     if is_unbound(server) or _lacks_address(live_settings(server)):
         return UNCONFIGURED
     try:
-        connection = _connection(server)
-        read = functools.partial(_read, server, has_fallback=async_item is None or can_create_async_client(async_item))
+        connection = _create_connection(server)
+        read = functools.partial(
+            _native_endpoint, server, has_fallback=async_item is None or can_create_async_client(async_item)
+        )
         return call_with_redacted_errors(read, connection, secrets_of(vars(connection)))
     except NotNativeError as error:
         return error.delegation
@@ -99,20 +101,24 @@ def name_of(server: object) -> str:
     return f"{place}/{settings.get('db') or 0}"
 
 
-def _connection(server: Any) -> Connection:
+def _create_connection(server: Any) -> Connection:
     """Return an unopened synchronous connection with the client's settings and the client library's defaults.
 
     Raises:
         NotNativeError: a command would run user code, or the engine does not support a setting.
     """
     own, is_async = type(server), is_async_client(server)
-    overridden = {name for base in own.__mro__[:-1] if not is_library_class(base) for name in vars(base)} & _CALLED
+    overridden = {
+        name for base in own.__mro__[:-1] if not is_library_class(base) for name in vars(base)
+    } & _COMMAND_ATTRIBUTES
     if overridden or not any(map(is_library_class, own.__mro__)):
         raise NotNativeError(f"custom client class {own.__module__}.{own.__qualname__}")
-    kind, settings = connection_settings(server)
+    connection_class, settings = connection_settings(server)
     # Omit the local settings, because redis-py warns about some of them.
     settings = {option: value for option, value in settings.items() if option not in LOCAL_SETTINGS}
-    connection = call_with_redacted_errors(lambda kind: kind(**settings), kind, secrets_of(settings))
+    connection = call_with_redacted_errors(
+        lambda connection_class: connection_class(**settings), connection_class, secrets_of(settings)
+    )
     for option, value in settings.items():
         if not is_supported(option, value):
             raise NotNativeError(f"unsupported setting {option}", is_setting=True)
@@ -122,35 +128,35 @@ def _connection(server: Any) -> Connection:
             raise NotNativeError("the client's connection does not belong to its pool", is_setting=True)
     if not is_async:
         return connection
-    twin = getattr(sys.modules[kind.__module__.replace(".asyncio", "")], kind.__name__)
+    twin = getattr(sys.modules[connection_class.__module__.replace(".asyncio", "")], connection_class.__name__)
     return twin(**{option: settings[option] for option in settings.keys() & SUPPORTED_SETTINGS})
 
 
-def _read(server: Any, connection: Connection, *, has_fallback: bool) -> Endpoint:
-    username, password = _text(connection.username), _text(connection.password)
+def _native_endpoint(server: Any, connection: Connection, *, has_fallback: bool) -> Endpoint:
+    username, password = _setting_as_text(connection.username), _setting_as_text(connection.password)
     provider = connection.credential_provider and SharedProvider.of(connection.credential_provider)
-    current_login = provider.late_credentials if provider else functools.partial(_login_in, live_settings(server))
+    current_login = provider.wait_for_credentials if provider else functools.partial(_login_in, live_settings(server))
     tls = tls_settings(connection)
     return Endpoint(
-        **_place(server, connection),
+        **_address_arguments(server, connection),
         db=int(connection.db or 0),
         username=username,
         password=password or ("" if username else None),  # redis-py sends an empty password in this case
-        credentials=functools.partial(_ask_for_login, provider.get_credentials) if provider else None,
-        current_login=functools.partial(_ask_for_login, current_login),
+        credentials=functools.partial(_fetch_login, provider.get_credentials) if provider else None,
+        current_login=functools.partial(_fetch_login, current_login),
         credentials_id=id(provider),
-        client_name=_text(connection.client_name),
+        client_name=_setting_as_text(connection.client_name),
         protocol=connection.protocol if _has_chosen_protocol(server, connection) else None,
         # A timeout of 0 counts as unset.
-        socket_timeout=_chosen("socket_timeout", connection) or None,
-        socket_connect_timeout=_chosen("socket_connect_timeout", connection) or None,
+        socket_timeout=_chosen_timeout("socket_timeout", connection) or None,
+        socket_connect_timeout=_chosen_timeout("socket_connect_timeout", connection) or None,
         health_check_interval=connection.health_check_interval or None,
         tls=tls and {**tls, "has_fallback": has_fallback},
         max_connections=_max_connections(server),
     )
 
 
-def _place(server: Any, connection: Connection) -> dict[str, Any]:
+def _address_arguments(server: Any, connection: Connection) -> dict[str, Any]:
     if hasattr(connection, "path"):
         return {"path": connection.path}
     options = dict(connection.socket_keepalive_options) if connection.socket_keepalive else {}
@@ -162,7 +168,7 @@ def _place(server: Any, connection: Connection) -> dict[str, Any]:
         first, *others = sorted((node.server_type == "replica", node.host, int(node.port)) for node in known)
         where = {"host": first[1], "port": first[2], "seeds": [node[1:] for node in others]}
     elif hasattr(server.connection_pool, "sentinel_manager"):
-        where = _service(server.connection_pool, connection)
+        where = _sentinel_arguments(server.connection_pool, connection)
     return {
         **where,
         "socket_keepalive": bool(connection.socket_keepalive),
@@ -170,15 +176,15 @@ def _place(server: Any, connection: Connection) -> dict[str, Any]:
     }
 
 
-def _service(pool: Any, master: Connection) -> dict[str, Any]:
+def _sentinel_arguments(pool: Any, master: Connection) -> dict[str, Any]:
     """Return the endpoint arguments for a master behind Sentinel."""
     manager = pool.sentinel_manager
-    if not (pool.is_master and is_library_class(type(manager)) and is_redis_py(manager.discover_master)):
+    if not (pool.is_master and is_library_class(type(manager)) and is_library_method(manager.discover_master)):
         raise NotNativeError("custom Sentinel discovery")
     if manager.min_other_sentinels or getattr(manager, "_force_master_ip", None):
         raise NotNativeError("unsupported setting min_other_sentinels or force_master_ip", is_setting=True)
-    sentinels = [_connection(each) for each in manager.sentinels]
-    logins = {(_text(each.username), _text(each.password)) for each in sentinels}
+    sentinels = [_create_connection(each) for each in manager.sentinels]
+    logins = {(_setting_as_text(each.username), _setting_as_text(each.password)) for each in sentinels}
     # The engine uses one set of credentials for all sentinels, and the master's TLS settings.
     if len(logins) != 1 or any(
         each.credential_provider or tls_settings(each) != tls_settings(master) for each in sentinels
@@ -201,20 +207,20 @@ def _has_chosen_protocol(server: Any, connection: Connection) -> bool:
     settings, library = connection_settings(server)[1], sys.modules[type(connection).__module__.partition(".")[0]]
     client_class = getattr(library.client, library.__name__.title())  # tests often mock the alias `redis.Redis`
     # `Redis()` copies all of its defaults into the settings. A pool or a URL only has what the caller wrote.
-    default = _default(client_class, "protocol") if "encoding_errors" in settings else None
+    default = _argument_default(client_class, "protocol") if "encoding_errors" in settings else None
     return bool(settings.get("protocol", default) != default)
 
 
-def _chosen(name: str, connection: Connection) -> float | None:
+def _chosen_timeout(name: str, connection: Connection) -> float | None:
     """Return a timeout if the caller set one. redis-py 8's default of five seconds counts as unset."""
     value: float | None = getattr(connection, name)
-    return None if value == _default(redis.connection.AbstractConnection, name) else value
+    return None if value == _argument_default(redis.connection.AbstractConnection, name) else value
 
 
 @functools.cache
-def _default(kind: Any, name: str) -> object:
+def _argument_default(connection_class: Any, name: str) -> object:
     """Return the default value of a constructor argument."""
-    parameter = parameters_of(kind.__init__).get(name)  # missing if a test has mocked the class
+    parameter = parameters_of(connection_class.__init__).get(name)  # missing if a test has mocked the class
     return parameter.default if parameter else None
 
 
@@ -230,21 +236,21 @@ def _login_in(settings: Mapping[str, Any]) -> tuple[object, object]:
     return settings.get("username"), settings.get("password")
 
 
-def _ask_for_login(get_login: Callable[[], Any], answer: Callable[[str | None, str | None, str | None], None]) -> None:
-    """Fetch the credentials for a new connection, and pass them to the ``answer`` callback.
+def _fetch_login(get_login: Callable[[], Any], report: Callable[[str | None, str | None, str | None], None]) -> None:
+    """Fetch the credentials for a new connection, and pass them to the ``report`` callback.
 
     If the provider raises, only the exception type is reported, because the message may contain secrets.
     """
     try:
         login = get_login()
-        username, password = map(_text, (None, *login) if len(login) == 1 else login)
+        username, password = map(_setting_as_text, (None, *login) if len(login) == 1 else login)
     except BaseException as error:  # noqa: BLE001 - nothing else in this thread would handle it
-        answer(None, None, f"the credential provider raised {type(error).__qualname__}")
+        report(None, None, f"the credential provider raised {type(error).__qualname__}")
     else:
-        answer(username, password, None)
+        report(username, password, None)
 
 
-def _text(value: object) -> str | None:
+def _setting_as_text(value: object) -> str | None:
     """Convert a username, password or client name, which may be a number or bytes, to the text redis-py would send."""
     if isinstance(value, bytes):
         value = value.decode()

@@ -15,9 +15,9 @@ PATCHABLE_METHODS = ("set", "eval", "execute_command")
 _TRACERS = frozenset({"ddtrace", "elasticapm", "newrelic", "opentelemetry", "sentry_sdk"})
 
 
-def is_library_class(kind: object) -> bool:
-    """Return whether ``kind`` is a class defined by redis-py or valkey-py."""
-    return isinstance(kind, type) and kind.__module__.partition(".")[0] in _LIBRARIES
+def is_library_class(cls: object) -> bool:
+    """Return whether ``cls`` is a class defined by redis-py or valkey-py."""
+    return isinstance(cls, type) and cls.__module__.partition(".")[0] in _LIBRARIES
 
 
 def is_async_client(item: object) -> bool:
@@ -43,15 +43,15 @@ def is_unbound(item: object) -> bool:
     return item is None or not (is_never_client or has_lock_commands(item))
 
 
-def is_value_class(kind: type) -> bool:
-    """Return whether ``kind`` is a class of plain values, such as pydantic's ``RedisDsn``, rather than a proxy."""
-    if issubclass(kind, (str, tuple)):
+def is_value_class(cls: type) -> bool:
+    """Return whether ``cls`` is a class of plain values, such as pydantic's ``RedisDsn``, rather than a proxy."""
+    if issubclass(cls, (str, tuple)):
         return True
-    methods = {name for base in kind.__mro__[:-1] for name in vars(base)}
+    methods = {name for base in cls.__mro__[:-1] for name in vars(base)}
     return "__str__" in methods and methods.isdisjoint({"__getattr__", "__getattribute__", "set"})
 
 
-def is_redis_py(method: object, depth: int = 4) -> bool:
+def is_library_method(method: object, depth: int = 4) -> bool:
     """Return whether ``method`` is an original redis-py or valkey-py method, or a tracing wrapper around one.
 
     Tracing wrappers do not affect what the servers receive, so the engine may bypass them.
@@ -63,4 +63,4 @@ def is_redis_py(method: object, depth: int = 4) -> bool:
     for cell in getattr(method, "__closure__", None) or ():
         with contextlib.suppress(ValueError):  # the cell is empty
             inner.append(cell.cell_contents)
-    return depth > 0 and any(callable(each) and is_redis_py(each, depth - 1) for each in inner)
+    return depth > 0 and any(callable(each) and is_library_method(each, depth - 1) for each in inner)

@@ -22,8 +22,8 @@ class SharedProvider:
     """
 
     loop: asyncio.AbstractEventLoop | None = None
-    _last: Any = None
-    _answer: concurrent.futures.Future[Any] | None = None  # result of the latest request to the event loop
+    _last_credentials: Any = None
+    _last_request: concurrent.futures.Future[Any] | None = None  # result of the latest request to the event loop
 
     def __init__(self, provider: Any) -> None:
         self._provider = provider
@@ -42,23 +42,23 @@ class SharedProvider:
                 return provider.get_credentials()
         if not (self.loop and self.loop.is_running()):
             return asyncio.run(self.get_credentials_async())
-        answer = self._answer = asyncio.run_coroutine_threadsafe(self.get_credentials_async(), self.loop)
+        request = self._last_request = asyncio.run_coroutine_threadsafe(self.get_credentials_async(), self.loop)
         try:
-            return answer.result(LOOP_TIMEOUT if self._last else None)
+            return request.result(LOOP_TIMEOUT if self._last_credentials else None)
         except concurrent.futures.TimeoutError:
-            return self._last
+            return self._last_credentials
 
-    def late_credentials(self) -> Any:
+    def wait_for_credentials(self) -> Any:
         """Wait for the result of the latest request to the event loop, or return ``(None, None)`` if there was none.
 
         Called after a server rejects credentials that may have been stale.
         """
-        return self._answer.result() if self._answer else (None, None)
+        return self._last_request.result() if self._last_request else (None, None)
 
     async def get_credentials_async(self) -> Any:
         """Call the provider in the running event loop."""
-        self._last = await self._without_refresher().get_credentials_async()
-        return self._last
+        self._last_credentials = await self._without_refresher().get_credentials_async()
+        return self._last_credentials
 
     def _without_refresher(self) -> Any:
         """Return the provider, or a copy that leaves starting the token refresher to the application's client.
@@ -68,9 +68,9 @@ class SharedProvider:
         """
         if getattr(self._provider, "_is_streaming", None) is not False:
             return self._provider
-        twin = copy.copy(self._provider)
-        twin._is_streaming = True
-        return twin
+        provider = copy.copy(self._provider)
+        provider._is_streaming = True
+        return provider
 
 
 _SHARED: WeakValueDictionary[int, SharedProvider] = WeakValueDictionary()

@@ -7,12 +7,12 @@ from typing import Any
 import redis
 
 from redlock._clients.redis_py.clients import client, redis_module
-from redlock._clients.redis_py.introspection import PATCHABLE_METHODS, is_redis_py
+from redlock._clients.redis_py.introspection import PATCHABLE_METHODS, is_library_method
 from redlock._clients.redis_py.settings import connection_settings
 from redlock._core.types import Item, Snapshot
 
 # The redis-py functions involved in parsing a URL or a dict.
-_READERS = operator.attrgetter(
+_get_parsing_functions = operator.attrgetter(
     "client.Redis.__init__",
     "client.Redis.from_url",
     "client.ConnectionPool.__init__",
@@ -26,7 +26,9 @@ def is_pristine() -> bool:
     """Return whether redis-py's functions for parsing a URL or a dict are all unpatched."""
     if not hasattr(redis, "client"):  # a stub module
         return False
-    return redis_module().StrictRedis is redis.client.Redis and all(map(is_redis_py, _READERS(redis)))
+    return redis_module().StrictRedis is redis.client.Redis and all(
+        map(is_library_method, _get_parsing_functions(redis))
+    )
 
 
 def pristine_client(item: Item) -> Any:
@@ -44,8 +46,8 @@ def method_snapshot(servers: Collection[Any]) -> Snapshot | None:
     shared = [(kind, name, getattr(kind, name)) for kind in clients for name in PATCHABLE_METHODS]
     shared += [(kind, "connect", kind.connect) for kind in connections]
     own = [(vars(each), name, vars(each).get(name)) for each in servers for name in PATCHABLE_METHODS]
-    is_unpatched = all(is_redis_py(method) for _, _, method in shared) and all(
-        method is None or (name == "execute_command" and is_redis_py(method)) for _, name, method in own
+    is_unpatched = all(is_library_method(method) for _, _, method in shared) and all(
+        method is None or (name == "execute_command" and is_library_method(method)) for _, name, method in own
     )
     is_redirected = any(getattr(each.execute_command, "__self__", each) is not each for each in servers)
     return (*shared, *own) if is_unpatched and not is_redirected else None

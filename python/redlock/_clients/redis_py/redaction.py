@@ -15,10 +15,10 @@ T = TypeVar("T")
 _QUOTED = re.compile(r"""(?<!\w)(['"])(.*)\1(?!\w)""", re.DOTALL)
 
 
-def call_with_redacted_errors(make: Callable[[S], T], source: S, secrets: set[str]) -> T:
-    """Return ``make(source)``. Like redlock-py, convert any error to a ``Warning``, but with secrets masked."""
+def call_with_redacted_errors(function: Callable[[S], T], source: S, secrets: set[str]) -> T:
+    """Return ``function(source)``. Like redlock-py, convert any error to a ``Warning``, but with secrets masked."""
     try:
-        return make(source)
+        return function(source)
     except NotNativeError:
         raise
     except Exception as error:  # noqa: BLE001 - redlock-py's contract
@@ -28,17 +28,17 @@ def call_with_redacted_errors(make: Callable[[S], T], source: S, secrets: set[st
             options = redis.connection.URL_QUERY_ARGUMENT_PARSERS
             text = _QUOTED.sub(lambda found: found[0] if found[2] in options else "***", text)
     # Raise outside the `except` block, so that the original error, which may quote a password, is not chained.
-    raise Warning(_masked(text, secrets))
+    raise Warning(_mask_secrets(text, secrets))
 
 
 def error_text(server: Any, error: Exception) -> str:
     """Return a client error's message without the password, which a server may echo in reply to ``AUTH``."""
     if type(error).__name__ == "AuthenticationError":
         return "authentication failed: the password was not accepted"
-    return _masked(str(error).partition(", with args beginning with")[0], secrets_of(live_settings(server)))
+    return _mask_secrets(str(error).partition(", with args beginning with")[0], secrets_of(live_settings(server)))
 
 
-def _masked(text: str, secrets: set[str]) -> str:
+def _mask_secrets(text: str, secrets: set[str]) -> str:
     for secret in sorted(secrets, key=len, reverse=True):
         text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", text)
     return text

@@ -32,7 +32,7 @@ LOCAL_SETTINGS = frozenset({
 })  # fmt: skip
 
 # The attributes of a client, its pool and its Sentinel that an application can change to point the client elsewhere.
-_DESTINATION = frozenset({
+_DESTINATION_ATTRIBUTES = frozenset({
     "connection", "connection_pool", "connection_class", "connection_kwargs", "nodes_manager",
     "service_name", "is_master", "sentinel_manager", "sentinels",
 })  # fmt: skip
@@ -70,10 +70,10 @@ def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
             raise NotNativeError("unsupported setting address_remap or redis_connect_func", is_setting=True)
         if is_async_client(server):
             settings = dict(server.connection_kwargs)
-            kind = settings.pop("connection_class")
+            connection_class = settings.pop("connection_class")
         else:
-            kind, settings = connection_settings(default_node_client(nodes))
-        return kind, {name: value for name, value in settings.items() if not name.endswith("_connect_func")}
+            connection_class, settings = connection_settings(default_node_client(nodes))
+        return connection_class, {name: value for name, value in settings.items() if not name.endswith("_connect_func")}
     pool: Any = getattr(server, "connection_pool", None)
     if not (is_library_class(type(pool)) and is_library_class(pool.connection_class)):
         raise NotNativeError(f"{type(server).__qualname__} with a custom pool or connection class")
@@ -95,10 +95,12 @@ def settings_snapshot(servers: Iterable[Any]) -> Snapshot:
             continue
         snapshot.append((server, "__class__", server.__class__))
         pool = vars(server).get("connection_pool")
-        watched = [(server, name) for name in vars(server).keys() & _DESTINATION]
+        watched = [(server, name) for name in vars(server).keys() & _DESTINATION_ATTRIBUTES]
         for owner in (pool, getattr(pool, "sentinel_manager", None)):
             watched += [
-                (owner, name) for name in _DESTINATION if is_library_class(type(owner)) and hasattr(owner, name)
+                (owner, name)
+                for name in _DESTINATION_ATTRIBUTES
+                if is_library_class(type(owner)) and hasattr(owner, name)
             ]
         for owner, name in watched:
             value = getattr(owner, name)

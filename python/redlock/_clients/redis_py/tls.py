@@ -10,10 +10,10 @@ from redlock._clients.redis_py.settings import Connection, NotNativeError
 
 _CERT_REQS = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
 # The flags set by `ssl.create_default_context`, which redis-py calls, and the flags that the engine supports.
-_VERIFY_FLAGS = (
+_DEFAULT_VERIFY_FLAGS = (
     ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN if sys.version_info >= (3, 13) else ssl.VerifyFlags(0)
 )
-_KNOWN_FLAGS = ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VERIFY_X509_TRUSTED_FIRST
+_SUPPORTED_VERIFY_FLAGS = ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VERIFY_X509_TRUSTED_FIRST
 _TLS_VERSIONS = {ssl.TLSVersion.TLSv1_2: "1.2", ssl.TLSVersion.TLSv1_3: "1.3"}
 
 
@@ -53,12 +53,12 @@ def _default_trust() -> dict[str, object]:
 
 
 def _verify_flags(connection: Connection) -> ssl.VerifyFlags:
-    flags = _VERIFY_FLAGS
+    flags = _DEFAULT_VERIFY_FLAGS
     for flag in getattr(connection, "ssl_include_verify_flags", None) or ():  # missing in older redis-py versions
         flags |= flag
     for flag in getattr(connection, "ssl_exclude_verify_flags", None) or ():
         flags &= ~flag
-    if flags & ~_KNOWN_FLAGS:
+    if flags & ~_SUPPORTED_VERIFY_FLAGS:
         raise NotNativeError("unsupported setting ssl_include_verify_flags", is_setting=True)
     return flags
 
