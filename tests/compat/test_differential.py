@@ -465,7 +465,10 @@ def test_contended_lock_only_makes_its_attempts(run, masters):
     with server.client().monitor() as monitor:
         run([server], "for _ in range(2): assert not await Redlock(urls, 4, 0.02).lock('busy', HOUR)")
         server.admin.echo("end")
-        commands = list(iter(lambda: monitor.next_command()["command"], "ECHO end"))
+        # redis-py 5.0 misparses a script that contains "] ", so read the raw lines.
+        commands = []
+        while '"ECHO" "end"' not in (line := monitor.connection.read_response().decode()):
+            commands.append(line.partition("] ")[2].replace('"', ""))
     about_lock = [command.split() for command in commands if "busy" in command]
     names = [words[0].upper() for words in about_lock]
     assert names.count("SET") == 8
