@@ -14,7 +14,7 @@ use std::time::Duration;
 use futures_util::future::{Either, FusedFuture, select};
 
 use crate::clock::Instant;
-use crate::engine::attempt::RoundPlan;
+use crate::engine::pending_lock::RoundPlan;
 use crate::engine::request::{Cancel, Held, Request, Retry, Target, Vote, is_contended, lacks_fencing_quorum};
 use crate::engine::round::round;
 use crate::engine::{Masters, give_up, permits};
@@ -25,7 +25,7 @@ use crate::timing::{REPLY_TIMEOUT, STALL_TIMEOUT};
 use crate::wire::script::Grant;
 
 /// The maximum number of extra rounds after collisions in a non-blocking attempt, in addition to one per permit.
-const MAX_REPEATS: usize = 3;
+const MAX_SPLIT_RETRIES: usize = 3;
 
 /// How an attempt ended.
 #[derive(Debug)]
@@ -81,13 +81,13 @@ pub struct Call {
     /// Each master's vote in the most recent failed round. `None` until a round has failed.
     pub(super) votes: Option<Vec<Vote>>,
     /// The highest fencing token that any master has reported.
-    highest_seen: u64,
+    highest_token: u64,
     /// Set once the call has rerun a round because a NAT or firewall had dropped idle connections. This happens at most
     /// once per call.
-    is_reconnected: bool,
+    has_reconnected: bool,
     /// The total duration of failed rounds, which counts against [`STALL_TIMEOUT`]. Reset whenever a master refuses the
     /// lock.
-    stalled: Duration,
+    stalled_for: Duration,
 }
 
 impl Call {
@@ -99,9 +99,9 @@ impl Call {
             start: masters.handle().now(),
             round_duration: Duration::ZERO,
             votes: None,
-            highest_seen: 0,
-            is_reconnected: false,
-            stalled: Duration::ZERO,
+            highest_token: 0,
+            has_reconnected: false,
+            stalled_for: Duration::ZERO,
         }
     }
 
@@ -131,29 +131,35 @@ impl Call {
             give_up::warn_of_unusable_ttl(masters, request);
             return AttemptResult::MayRetry;
         }
-        let repeats = match request.retry {
+        let extra_rounds = match request.retry {
             Retry::Count(_) => 0,
             Retry::Until(_) => request.target.permits().len(),
-            Retry::Never => request.target.permits().len() + MAX_REPEATS,
+            Retry::Never => request.target.permits().len() + MAX_SPLIT_RETRIES,
         };
         // A non-blocking attempt waits out a new stall, but fails fast in a known outage so that calls don't pile up.
         let fails_fast = request.retry == Retry::Never && masters.needs_unresponsive(request.quorum);
         let timeout_at = if fails_fast { self.start } else { request.timeout_at(self.start) };
-        self.ask(masters, request, AttemptPlan::with_full_timeout(masters.handle().now(), timeout_at), repeats, cancel)
-            .await
+        self.attempt(
+            masters,
+            request,
+            AttemptPlan::with_full_timeout(masters.handle().now(), timeout_at),
+            extra_rounds,
+            cancel,
+        )
+        .await
     }
 
-    /// Makes one attempt, with up to `repeats` extra rounds after collisions.
-    pub(super) async fn ask(
+    /// Makes one attempt, with up to `extra_rounds` extra rounds after collisions.
+    pub(super) async fn attempt(
         &mut self,
         masters: &Masters,
         request: &Request,
         mut next: AttemptPlan,
-        repeats: usize,
+        extra_rounds: usize,
         cancel: &mut Cancel,
     ) -> AttemptResult {
         let mut tried = Vec::new();
-        for _ in 0..=repeats {
+        for _ in 0..=extra_rounds {
             let resources = match (&request.target, next.permit) {
                 (Target::All(_) | Target::Side(..), _) => request.target.names(),
                 (Target::Any(names), Some(permit)) => &names[permit..=permit],
@@ -210,10 +216,11 @@ impl Call {
         let first_master = first_master.or_else(|| masters.first_master_if_all_needed(request));
         loop {
             let asked_at = masters.handle().now();
-            let stall_budget = STALL_TIMEOUT.saturating_sub(self.stalled);
+            let stall_budget = STALL_TIMEOUT.saturating_sub(self.stalled_for);
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
-            let plan = RoundPlan { resources, key: key.as_deref(), first_master, waiting_since, limit, stall_budget };
-            let votes = match round(masters, request, plan, &mut self.highest_seen, cancel).await {
+            let plan =
+                RoundPlan { resources, custom_key: key.as_deref(), first_master, waiting_since, limit, stall_budget };
+            let votes = match round(masters, request, plan, &mut self.highest_token, cancel).await {
                 Ok(held) => {
                     masters.record_votes(request, &[]);
                     return AttemptResult::Acquired(held);
@@ -226,20 +233,28 @@ impl Call {
             };
             masters.record_votes(request, &votes);
             self.round_duration = masters.handle().now().since(asked_at);
-            self.stalled =
-                if votes.contains(&Ok(Grant::Refused)) { Duration::ZERO } else { self.stalled + self.round_duration };
+            self.stalled_for = if votes.contains(&Ok(Grant::Refused)) {
+                Duration::ZERO
+            } else {
+                self.stalled_for + self.round_duration
+            };
             // A dropped connection is not a vote, so retry on the new connections. A custom lock value rules this out,
             // because each one is generated for a single round.
-            if !self.is_reconnected && !cancel.is_terminated() && key.is_none() && was_stale(&votes, request.quorum) {
-                self.is_reconnected = true;
+            if !self.has_reconnected
+                && !cancel.is_terminated()
+                && key.is_none()
+                && failed_on_stale_connections(&votes, request.quorum)
+            {
+                self.has_reconnected = true;
                 continue;
             }
-            if cancel.is_terminated() || is_final(&votes, request) {
+            if cancel.is_terminated() || is_retry_futile(&votes, request) {
                 return AttemptResult::Failed(votes);
             }
             // A denied `lock()` continues only to keep redlock-py's timing. The denial was already logged as an error.
             if request.retry.allows_retries() && !is_denied(&votes, request.quorum) {
-                let votes: Vec<_> = masters.iter().zip(&votes).map(|(master, vote)| blame(master, vote)).collect();
+                let votes: Vec<_> =
+                    masters.iter().zip(&votes).map(|(master, vote)| vote_for_warning(master, vote)).collect();
                 masters.warn_of_outage(request, &votes);
             }
             self.votes = Some(votes);
@@ -249,14 +264,14 @@ impl Call {
 }
 
 /// Returns whether a failed round is final because a retry would fail the same way.
-fn is_final(votes: &[Vote], request: &Request) -> bool {
+fn is_retry_futile(votes: &[Vote], request: &Request) -> bool {
     let is_hopeless = is_denied(votes, request.quorum) && !request.retries_if_denied;
     is_hopeless || needs_delegate(votes) || lacks_fencing_quorum(votes, request.quorum)
 }
 
 /// Returns the vote to report in a warning. A timeout counts only if the master has a known failure, because a short
 /// TTL or a busy caller can also make a round time out.
-fn blame(master: &Master, vote: &Vote) -> Vote {
+fn vote_for_warning(master: &Master, vote: &Vote) -> Vote {
     match vote {
         Err(Error::Timeout) => Err(master.failure().unwrap_or(Error::NotAwaited)),
         vote => vote.clone(),
@@ -264,7 +279,7 @@ fn blame(master: &Master, vote: &Vote) -> Vote {
 }
 
 /// Returns whether dropped connections may have cost the round its quorum.
-fn was_stale(votes: &[Vote], quorum: usize) -> bool {
+fn failed_on_stale_connections(votes: &[Vote], quorum: usize) -> bool {
     let may_grant =
         votes.iter().filter(|vote| matches!(vote, Ok(Grant::Granted) | Err(Error::StaleConnection))).count();
     votes.contains(&Err(Error::StaleConnection)) && may_grant >= quorum
@@ -284,9 +299,9 @@ mod tests {
     #[test]
     fn stale_connections_count_only_if_decisive() {
         let dropped = || Err(Error::StaleConnection);
-        assert!(was_stale(&[dropped(), Ok(Granted), Ok(Refused)], 2));
-        assert!(was_stale(&[dropped(), dropped(), dropped()], 2));
-        assert!(!was_stale(&[dropped(), Ok(Refused), Ok(Refused)], 2));
-        assert!(!was_stale(&[Ok(Granted), Ok(Granted), Ok(Refused)], 2));
+        assert!(failed_on_stale_connections(&[dropped(), Ok(Granted), Ok(Refused)], 2));
+        assert!(failed_on_stale_connections(&[dropped(), dropped(), dropped()], 2));
+        assert!(!failed_on_stale_connections(&[dropped(), Ok(Refused), Ok(Refused)], 2));
+        assert!(!failed_on_stale_connections(&[Ok(Granted), Ok(Granted), Ok(Refused)], 2));
     }
 }

@@ -11,8 +11,8 @@ use crate::timing::REPLY_TIMEOUT;
 
 /// Warns, once, that the TTL leaves no validity, most likely because it was meant as seconds.
 pub(super) fn warn_of_unusable_ttl(masters: &Masters, request: &Request) {
-    let why = format!("a TTL of {} ms does not even cover clock drift", request.ttl_ms);
-    warn_once(masters, request, "unusable_ttl", &why);
+    let reason = format!("a TTL of {} ms does not even cover clock drift", request.ttl_ms);
+    warn_once(masters, request, "unusable_ttl", &reason);
 }
 
 /// Warns, once, if the attempt with these `votes` failed only because it ran out of time.
@@ -20,18 +20,18 @@ pub(super) fn warn_if_too_slow(masters: &Masters, request: &Request, votes: &[Vo
     let failures = failures(masters, request, votes);
     let is_outage = !quorum::is_possible(masters.len(), failures.len(), request.quorum);
     if request.has_usable_ttl() && !is_outage && !is_contended(votes, request.quorum) {
-        let why = format!(
+        let reason = format!(
             "an attempt took more than half the TTL of {} ms, so Redis is too slow or the TTL too short",
             request.ttl_ms
         );
-        warn_once(masters, request, "short_ttl", &why);
+        warn_once(masters, request, "short_ttl", &reason);
     }
 }
 
-fn warn_once(masters: &Masters, request: &Request, topic: &'static str, why: &str) {
+fn warn_once(masters: &Masters, request: &Request, topic: &'static str, reason: &str) {
     let Some(master) = masters.first() else { return };
     let name = request.target.display_name();
-    master.health().warn_once(topic, format!("cannot acquire lock '{name}': {why} (the TTL is in milliseconds)"));
+    master.health().warn_once(topic, format!("cannot acquire lock '{name}': {reason} (the TTL is in milliseconds)"));
 }
 
 /// Returns each master that has failed, with its error.

@@ -28,27 +28,27 @@ use crate::timing::HEDGE_DELAY;
 const SAMPLE_SIZE: usize = 64;
 
 /// Returns the index of the permit most likely to be granted, or `None` if all permits are held. Ties are broken at
-/// random, so that callers rarely collide. Permits in `tried` are chosen last.
-pub(super) async fn choose(masters: &Masters, request: &Request, tried: &[usize]) -> Option<usize> {
+/// random, so that callers rarely collide. Permits in `attempted` are chosen last.
+pub(super) async fn choose(masters: &Masters, request: &Request, attempted: &[usize]) -> Option<usize> {
     let mut permits: Vec<usize> = (0..request.target.permits().len()).collect();
     masters.handle().with_random(|random| permits.shuffle(random));
-    permits.sort_by_key(|permit| tried.contains(permit));
+    permits.sort_by_key(|permit| attempted.contains(permit));
     let (sample, rest) = permits.split_at(permits.len().min(SAMPLE_SIZE));
-    match best_of(masters, request, sample, tried).await {
-        None if !rest.is_empty() => best_of(masters, request, rest, tried).await,
+    match choose_among(masters, request, sample, attempted).await {
+        None if !rest.is_empty() => choose_among(masters, request, rest, attempted).await,
         best => best,
     }
 }
 
 /// Reads `permits` in one round trip and returns the best candidate. Waits only for a quorum, because the following
 /// round covers the other masters and detects an outage.
-async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried: &[usize]) -> Option<usize> {
+async fn choose_among(masters: &Masters, request: &Request, permits: &[usize], attempted: &[usize]) -> Option<usize> {
     let names: Arc<[_]> = permits.iter().map(|&permit| request.target.permits()[permit].clone()).collect();
     let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
-    let read = |index: usize| held_at(Arc::clone(&masters[index]), Arc::clone(&names), masters.handle().clone());
-    let asks_suspects = masters.needs_suspects(request.quorum);
+    let read = |index: usize| read_held(Arc::clone(&masters[index]), Arc::clone(&names), masters.handle().clone());
+    let needs_suspects = masters.needs_suspects(request.quorum);
     let (first, suspects): (Vec<_>, Vec<_>) =
-        (0..masters.len()).partition(|&index| asks_suspects || masters[index].is_healthy());
+        (0..masters.len()).partition(|&index| needs_suspects || masters[index].is_healthy());
     for index in first {
         fanout.push(index, read(index));
     }
@@ -63,11 +63,11 @@ async fn best_of(masters: &Masters, request: &Request, permits: &[usize], tried:
     let refusals = |place: usize| fanout.replies.iter().flatten().filter(|held| held[place]).count();
     let all = permits.iter().enumerate().map(|(place, &permit)| (permit, refusals(place)));
     let open = all.filter(|&(_, refusals)| quorum::is_possible(masters.len(), refusals, request.quorum));
-    open.min_by_key(|(permit, refusals)| (tried.contains(permit), *refusals)).map(|(permit, _)| permit)
+    open.min_by_key(|(permit, refusals)| (attempted.contains(permit), *refusals)).map(|(permit, _)| permit)
 }
 
 /// Returns whether each name is held on this master. In a cluster, a name counts as held if its shard does not respond.
-async fn held_at(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> Result<Vec<bool>, Error> {
+async fn read_held(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> Result<Vec<bool>, Error> {
     let (start, keys): (_, Vec<&[u8]>) = (handle.now(), names.iter().map(Vec::as_slice).collect());
     if let Some(statuses) = read::batch_status(&master, &keys, Tracking::Off).await? {
         return Ok(statuses.iter().map(|status| status.exists).collect());

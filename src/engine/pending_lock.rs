@@ -1,5 +1,5 @@
 //! The commands that a [round](super::round) sends to each master: the `SET`, the fencing token proposal, and the
-//! release if the round fails. These requests may outlive the round, so they share an [`AcquireAttempt`].
+//! release if the round fails. These requests may outlive the round, so they share an [`PendingLock`].
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub(super) struct RoundPlan<'a> {
     /// The names of the lock, or the name of the chosen permit.
     pub(super) resources: &'a [Vec<u8>],
     /// A custom lock value supplied by the caller. If `None`, the round generates a random one.
-    pub(super) key: Option<&'a [u8]>,
+    pub(super) custom_key: Option<&'a [u8]>,
     /// The master to contact first. If that master refuses, the others are not contacted.
     pub(super) first_master: Option<usize>,
     /// When the call started waiting. `None` once the call's turn in the queue has come, so that no gate blocks it.
@@ -45,7 +45,7 @@ pub(super) struct RoundPlan<'a> {
 }
 
 /// One attempt to set one lock value on all masters.
-pub(super) struct AcquireAttempt {
+pub(super) struct PendingLock {
     pub(super) lock_state: Arc<LockState>,
     pub(super) ttl_ms: u64,
     drift: Duration,
@@ -54,24 +54,24 @@ pub(super) struct AcquireAttempt {
     /// When the call started waiting. Set only for a reader that yields to writers.
     waiting_since: Option<Instant>,
     handle: Handle,
-    state: Mutex<AttemptState>,
+    state: Mutex<RoundState>,
 }
 
-struct AttemptState {
+struct RoundState {
     /// Set when the round is decided. No more masters are sent the `SET` after that.
     is_decided: bool,
     /// Set for each master once it has replied for at least one resource.
-    answered: Vec<bool>,
+    has_replied: Vec<bool>,
     /// The indexes of the masters that granted the lock, including grants that arrived after the round was decided.
     granted: Vec<usize>,
 }
 
-impl AcquireAttempt {
+impl PendingLock {
     pub(super) fn new(
         masters: &Masters,
         request: &Request,
-        RoundPlan { resources, key: custom_key, waiting_since, .. }: RoundPlan<'_>,
-        highest_seen: u64,
+        RoundPlan { resources, custom_key, waiting_since, .. }: RoundPlan<'_>,
+        highest_token: u64,
     ) -> Self {
         let handle = masters.handle();
         let fresh_key =
@@ -90,12 +90,12 @@ impl AcquireAttempt {
             lock_state: Arc::new(lock_state),
             ttl_ms: request.ttl_ms,
             drift: Duration::from_millis(request.drift_ms),
-            proposal: request.fencing.then(|| fence::propose(highest_seen, masters.handle().effects().since_epoch())),
+            proposal: request.fencing.then(|| fence::propose(highest_token, masters.handle().effects().since_epoch())),
             waiting_since: waiting_since.filter(|_| request.target.yields_to_writers()),
             handle: masters.handle().clone(),
-            state: Mutex::new(AttemptState {
+            state: Mutex::new(RoundState {
                 is_decided: false,
-                answered: vec![false; masters.len()],
+                has_replied: vec![false; masters.len()],
                 granted: Vec::new(),
             }),
         }
@@ -103,17 +103,18 @@ impl AcquireAttempt {
 
     /// Requests the lock from one master, unless the round is decided before a connection is available. The vote is a
     /// grant only if the master grants every resource.
-    pub(super) async fn ask(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<FencedGrant, Error> {
-        let vote = self.vote(&master, index).await;
+    pub(super) async fn request_vote(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<FencedGrant, Error> {
+        let vote = self.request_all_resources(&master, index).await;
         master.log_reply("lock", &self.lock_state, vote.as_ref().map(|(grant, _)| grant));
         vote
     }
 
     /// Combines one master's replies for all resources into a vote, and records a grant.
-    async fn vote(&self, master: &Master, index: usize) -> Result<FencedGrant, Error> {
-        let answers =
-            for_all_resources(&self.lock_state.resources, |resource| self.ask_for(resource, master, index)).await?;
-        let is_granted = answers.iter().all(|(grant, _)| *grant == Grant::Granted);
+    async fn request_all_resources(&self, master: &Master, index: usize) -> Result<FencedGrant, Error> {
+        let replies =
+            for_all_resources(&self.lock_state.resources, |resource| self.request_resource(resource, master, index))
+                .await?;
+        let is_granted = replies.iter().all(|(grant, _)| *grant == Grant::Granted);
         // A server that cannot write rejects `SET NX` even if the key exists.
         if is_granted || !self.uses_script() {
             master.health().record_vote();
@@ -124,7 +125,7 @@ impl AcquireAttempt {
             return Err(Error::Withdrawn);
         }
         lock(&self.state).granted.extend(is_granted.then_some(index));
-        Ok((is_granted.into(), answers.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
+        Ok((is_granted.into(), replies.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
     }
 
     /// Returns whether the lock is acquired by a script with several keys, instead of a plain `SET`.
@@ -157,7 +158,7 @@ impl AcquireAttempt {
     }
 
     /// Requests one resource from one master.
-    async fn ask_for(&self, resource: &[u8], master: &Master, index: usize) -> Result<FencedGrant, Error> {
+    async fn request_resource(&self, resource: &[u8], master: &Master, index: usize) -> Result<FencedGrant, Error> {
         let still_needed = || self.is_still_needed(master);
         let exchange = |connection| self.send(connection, resource, master, index);
         let replication = master.replication();
@@ -174,30 +175,30 @@ impl AcquireAttempt {
             }
         };
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
-        lock(&self.state).answered[index] = true;
+        lock(&self.state).has_replied[index] = true;
         if let (Ok(_), Some(error)) = (&response.reply, master.quarantine()) {
             return Err(error); // this reply revealed the quarantine
         }
         match response.reply.map_err(|reply| acquire_error(reply, self.lock_state.mode, self.proposal))? {
             (Grant::Refused, None) if response.was_resent && !self.lock_state.has_custom_key => {
-                Ok((self.is_ours(resource, master).await?, None))
+                Ok((self.check_own_value(resource, master).await?, None))
             }
-            answer @ (Grant::Refused, _) => Ok(answer),
-            answer => replication.confirm().await.map(|()| answer),
+            reply @ (Grant::Refused, _) => Ok(reply),
+            reply => replication.confirm().await.map(|()| reply),
         }
     }
 
     /// Returns a provisional error for each master, for the warning that is logged while the round is still waiting.
     pub(super) fn votes_so_far(&self, masters: &Masters) -> Vec<Vote> {
-        masters.iter().enumerate().map(|(index, master)| Err(self.why_no_vote(master, index))).collect()
+        masters.iter().enumerate().map(|(index, master)| Err(self.explain_missing_vote(master, index))).collect()
     }
 
     /// Returns the master's last failure if there is one, [`Error::Timeout`] if this attempt is waiting for the master,
     /// and [`Error::NotAwaited`] otherwise.
-    fn why_no_vote(&self, master: &Master, index: usize) -> Error {
-        let is_asked = self.lock_state.at(index).was_sent() || master.is_connecting();
-        let is_silent = is_asked && !lock(&self.state).answered[index];
-        master.failure().unwrap_or(if is_silent { Error::Timeout } else { Error::NotAwaited })
+    fn explain_missing_vote(&self, master: &Master, index: usize) -> Error {
+        let was_contacted = self.lock_state.at(index).was_sent() || master.is_connecting();
+        let is_overdue = was_contacted && !lock(&self.state).has_replied[index];
+        master.failure().unwrap_or(if is_overdue { Error::Timeout } else { Error::NotAwaited })
     }
 
     /// Adds to `votes` the grants that arrived after a refusal decided the round. Such grants reveal a split vote.
@@ -210,8 +211,8 @@ impl AcquireAttempt {
     }
 
     /// Returns whether a master granted the lock, or was sent the request and has not replied yet.
-    pub(super) fn may_have_granted(&self, index: usize, answer: &Result<FencedGrant, Error>) -> bool {
-        self.lock_state.at(index).was_sent() && matches!(answer, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
+    pub(super) fn may_have_granted(&self, index: usize, reply: &Result<FencedGrant, Error>) -> bool {
+        self.lock_state.at(index).was_sent() && matches!(reply, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
     }
 
     /// Proposes a new fencing token to one master, and returns whether the master accepted it for every resource.
@@ -245,7 +246,7 @@ impl AcquireAttempt {
 
     /// Checks whether a resent `SET` was refused because of our own lock value. The first `SET` may have been executed
     /// before its connection dropped.
-    async fn is_ours(&self, resource: &[u8], master: &Master) -> Vote {
+    async fn check_own_value(&self, resource: &[u8], master: &Master) -> Vote {
         let exchange = |connection| has_resource(connection, &self.lock_state, resource);
         let is_ours = master.call(Purpose::Query, resource, exchange, || true).await?.reply.unwrap_or(false);
         // Only the dropped connection could have confirmed that the write was replicated.
@@ -253,42 +254,43 @@ impl AcquireAttempt {
     }
 
     /// Returns a repair for each master that missed the lock.
-    pub(super) fn missing(&self, votes: &[Vote], until: Instant, token: Option<Token>) -> Vec<Repair> {
+    pub(super) fn backfills(&self, votes: &[Vote], until: Instant, token: Option<Token>) -> Vec<Repair> {
         let missing = (0..votes.len()).filter(|&index| self.has_missed(index, &votes[index]));
-        missing.map(|index| self.repair(index, until, token)).collect()
+        missing.map(|index| self.backfill(index, until, token)).collect()
     }
 
     /// Returns whether a master is eligible for the lock, but neither has it nor has a `SET` in flight.
     fn has_missed(&self, index: usize, vote: &Vote) -> bool {
         let state = self.lock_state.at(index);
-        let is_on_its_way = *vote == Err(Error::NotAwaited) && state.was_sent();
-        !is_on_its_way && !state.has_lock() && !matches!(vote, Err(Error::Unfenced(_)))
+        let is_in_flight = *vote == Err(Error::NotAwaited) && state.was_sent();
+        !is_in_flight && !state.has_lock() && !matches!(vote, Err(Error::Unfenced(_)))
     }
 
     /// Returns the repair, if any, for a master whose reply arrived after a quorum had granted the lock.
-    pub(super) fn repair_after(
+    pub(super) fn repair_for_late_reply(
         &self,
         master: usize,
-        answer: &Result<FencedGrant, Error>,
+        reply: &Result<FencedGrant, Error>,
         token: Option<Token>,
     ) -> Option<Repair> {
-        match answer {
+        match reply {
             Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)) => None,
-            _ => Some(self.repair(master, self.lock_state.status().valid_until?, token)),
+            _ => Some(self.backfill(master, self.lock_state.status().valid_until?, token)),
         }
     }
 
     /// Builds a repair that backfills the lock on `master`.
-    fn repair(&self, master: usize, until: Instant, token: Option<Token>) -> Repair {
+    fn backfill(&self, master: usize, until: Instant, token: Option<Token>) -> Repair {
         let kind = RepairKind::Lock(token.map(|token| token.number));
         Repair { lock_state: Arc::clone(&self.lock_state), master, kind, is_sent: false, until, drift: self.drift }
     }
 
     /// Rolls back a failed round by releasing the lock on every master that was contacted, including those that refused
     /// or did not respond. A reply may be wrong or late, and a release is harmless unless the lock value is custom.
-    pub(super) async fn undo(&self, masters: &Masters, votes: &[Vote]) {
+    pub(super) async fn roll_back(&self, masters: &Masters, votes: &[Vote]) {
         self.lock_state.apply(LockEvent::ReleaseBegun);
-        let deliveries = votes.iter().enumerate().map(|(index, vote)| self.delivery(&masters[index], index, vote));
+        let deliveries =
+            votes.iter().enumerate().map(|(index, vote)| self.choose_delivery(&masters[index], index, vote));
         let mut releases = Releases::send(masters, &self.lock_state, deliveries.collect(), RetryOn::Nothing);
         releases.await_majority(Instant::NEVER).await;
         releases.await_written().await;
@@ -296,7 +298,7 @@ impl AcquireAttempt {
     }
 
     /// Chooses how to deliver a failed round's release to a master, based on the master's vote.
-    fn delivery(&self, master: &Master, index: usize, vote: &Vote) -> Delivery {
+    fn choose_delivery(&self, master: &Master, index: usize, vote: &Vote) -> Delivery {
         match vote {
             _ if !self.lock_state.at(index).was_sent() => Delivery::Skip,
             Ok(Grant::Refused) if self.lock_state.has_custom_key => Delivery::Skip,
@@ -304,7 +306,7 @@ impl AcquireAttempt {
             // delegate's release is also awaited, to match the calls that redlock-py makes.
             Ok(Grant::Refused) if self.lock_state.resources.len() == 1 && !master.is_delegated() => Delivery::Once,
             // A master that replied for some of many resources is busy, not hung.
-            Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).answered[index] => Delivery::FireAndForget,
+            Err(Error::Timeout | Error::NotAwaited) if !lock(&self.state).has_replied[index] => Delivery::FireAndForget,
             _ => Delivery::Awaited,
         }
     }
@@ -322,13 +324,13 @@ mod tests {
         let (resources, now) = (&[b"r".to_vec()], session.masters.handle().now());
         let plan = RoundPlan {
             resources,
-            key: None,
+            custom_key: None,
             first_master: None,
             waiting_since: None,
             limit: now,
             stall_budget: Duration::ZERO,
         };
-        let attempt = AcquireAttempt::new(&session.masters, &request(), plan, 0);
+        let pending_lock = PendingLock::new(&session.masters, &request(), plan, 0);
         let votes = [
             Ok(Granted),
             Ok(Refused),
@@ -337,10 +339,11 @@ mod tests {
             Err(Error::Unfenced("no scripts".into())),
         ];
         assert!(
-            [0, 1, 2, 4].iter().all(|&master| attempt.lock_state.apply_at(master, MasterEvent::Sent))
-                && attempt.lock_state.apply_at(0, MasterEvent::Granted)
+            [0, 1, 2, 4].iter().all(|&master| pending_lock.lock_state.apply_at(master, MasterEvent::Sent))
+                && pending_lock.lock_state.apply_at(0, MasterEvent::Granted)
         );
-        let missing: Vec<_> = attempt.missing(&votes, now, None).iter().map(|repair| repair.master).collect();
+        let missing: Vec<_> =
+            pending_lock.backfills(&votes, now, None).iter().map(|backfill| backfill.master).collect();
         assert_eq!(missing, [1, 3], "the reply from master 2 is still outstanding");
     }
 }
