@@ -14,7 +14,7 @@ use redis::{Value, cmd};
 
 use crate::clock::Instant;
 use crate::error::Error;
-use crate::master::connection::Connection;
+use crate::master::connection::{Connection, ServerIds};
 use crate::master::health::Health;
 use crate::master::quarantine::{Promotion, ServerIdentity};
 use crate::master::topology::{SlotRange, parse_slots};
@@ -45,7 +45,7 @@ pub(super) async fn identify(connection: &Connection, health: &Health, handle: &
         return Box::pin(identify_in_full(query_ids(connection), connection, health, handle)).await;
     }
     if !health.is_identified() {
-        let server = query_info(connection, "server").await.ok().and_then(|info| identity(&info));
+        let server = query_info(connection, "server").await.ok().and_then(|info| parse_identity(&info));
         health.record_identity(server.as_ref(), handle.now());
     }
     Ok(())
@@ -63,46 +63,54 @@ pub(super) async fn identify_after<T>(
 ) -> Result<Reply<T>, Error> {
     let mut exchange = pin!(exchange);
     let mut checks = FuturesUnordered::new();
-    let mut checked = Vec::new();
-    let reply = poll_fn(|cx| {
+    let mut check_results = Vec::new();
+    let result = poll_fn(|cx| {
         let before = connection.commands_sent();
         let poll = exchange.as_mut().poll(cx);
         if connection.commands_sent() != before {
             checks.push(check_identity(connection, health, handle));
         }
-        while let Poll::Ready(Some(result)) = checks.poll_next_unpin(cx) {
-            checked.push(result);
+        // Polling a new check immediately queues its commands right behind those of the exchange.
+        while let Poll::Ready(Some(check)) = checks.poll_next_unpin(cx) {
+            check_results.push(check);
         }
         poll
     })
     .await;
-    checked.extend(checks.collect::<Vec<_>>().await);
-    match (reply, checked.into_iter().find_map(Result::err)) {
-        (Ok(Ok(_)), Some(error)) => Err(error),
-        (reply, _) => reply,
+    while let Some(check) = checks.next().await {
+        check_results.push(check);
     }
+
+    // The exchange's own error takes precedence over that of a check.
+    let reply = result?;
+    if reply.is_ok()
+        && let Some(error) = check_results.into_iter().find_map(Result::err)
+    {
+        return Err(error);
+    }
+    Ok(reply)
 }
 
 /// Compares the server's IDs with those last seen on this connection, and runs [`identify_in_full`] if they differ.
 async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
     let info = query_ids(connection).await?;
-    if *lock(connection.server_ids()) == ids(&info) {
+    if *lock(connection.server_ids()) == parse_ids(&info) {
         return Ok(());
     }
     Box::pin(identify_in_full(ready(Ok(info)), connection, health, handle)).await
 }
 
+/// Queries the `INFO` sections that contain the [`ServerIds`].
 async fn query_ids(connection: &Connection) -> Result<Info, Error> {
     let (server, replication) = join(query_info(connection, "server"), query_info(connection, "replication")).await;
     Ok(server?.into_iter().chain(replication?).collect())
 }
 
-/// Returns the run ID and the replication ID. At least one of them changes on every restart and every promotion.
-fn ids(info: &Info) -> [Option<String>; 2] {
-    ["run_id", "master_replid"].map(|field| info.get(field).cloned())
+fn parse_ids(info: &Info) -> ServerIds {
+    ServerIds { run_id: info.get("run_id").cloned(), replication_id: info.get("master_replid").cloned() }
 }
 
-fn identity(info: &Info) -> Option<ServerIdentity> {
+fn parse_identity(info: &Info) -> Option<ServerIdentity> {
     // The server subtracts two whole-second timestamps, so the uptime can be up to a second too high.
     let uptime = info
         .get("uptime_in_seconds")
@@ -126,19 +134,23 @@ async fn identify_in_full(
     let config = cmd("CONFIG").arg("GET").arg("appendfsync").take();
     let (info, persistence, fsync) =
         join3(info, query_info(connection, "persistence"), connection.call(&config, None)).await;
+
     let info = info?;
     if is_cluster(&info) {
         return Err(Error::Denied(GUARD_ON_CLUSTER.into()));
     }
-    let server = identity(&info)
+    let server = parse_identity(&info)
         .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
+
     let has_aof = persistence?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
     // If `CONFIG GET` is denied, assume that the server does not persist every write.
     let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
-    let always = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
+    let syncs_every_write = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
+    let is_durable = has_aof && syncs_every_write;
+
     let promotion = query_promotion(connection, &info).await;
-    health.record_identity(Some(&ServerIdentity { is_durable: has_aof && always, promotion, ..server }), handle.now());
-    *lock(connection.server_ids()) = ids(&info);
+    health.record_identity(Some(&ServerIdentity { is_durable, promotion, ..server }), handle.now());
+    *lock(connection.server_ids()) = parse_ids(&info);
     Ok(())
 }
 
@@ -150,17 +162,22 @@ async fn identify_in_full(
 ///
 /// Source: "Replication ID explained" in the Redis documentation.
 async fn query_promotion(connection: &Connection, replication: &Info) -> Option<Promotion> {
-    if replication.get("role")? != "master" || replication.get("master_replid2")?.bytes().all(|digit| digit == b'0') {
+    let is_master = replication.get("role")? == "master";
+    let has_second_id = replication.get("master_replid2")?.bytes().any(|digit| digit != b'0');
+    if !is_master || !has_second_id {
         return None;
     }
     let id = replication.get("master_replid")?.clone();
+
     let get = cmd("GET").arg(MARKER).take();
     let pttl = cmd("PTTL").arg(MARKER).take();
     let (marker, ttl) = join(connection.call(&get, None), connection.call(&pttl, None)).await;
     let age_ms = match (marker.map(with_bulk_strings), ttl) {
+        // A client has already marked this promotion.
         (Ok(Value::BulkString(value)), Ok(Value::Int(left @ 0..))) if value == id.as_bytes() => {
             MARKER_TTL_MS.saturating_sub(left.unsigned_abs())
         }
+        // The marker is missing, or belongs to an earlier promotion.
         (Ok(Value::BulkString(_) | Value::Nil), Ok(Value::Int(_))) => {
             _ = connection.call(cmd("SET").arg(MARKER).arg(&id).arg("PX").arg(MARKER_TTL_MS), None).await;
             0
@@ -170,29 +187,40 @@ async fn query_promotion(connection: &Connection, replication: &Info) -> Option<
     Some(Promotion { id, age: Duration::from_millis(age_ms) })
 }
 
-/// Queries a cluster node for the owners of all slots. The inner error is the node's error reply.
-pub(super) async fn query_slots(connection: &Connection) -> Result<Result<Vec<SlotRange>, Error>, Error> {
-    let _room = connection.expect_values(SLOT_MAP_KIB);
-    let reply = connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?.extract_error();
-    Ok(reply.map(|reply| parse_slots(reply, connection.address())).map_err(Error::from))
+/// A node's reply to `CLUSTER SLOTS`.
+pub(super) enum SlotsReply {
+    Ranges(Vec<SlotRange>),
+    /// An error reply. The node can still serve locks, so this does not count against the master's health.
+    Rejected(Error),
+}
+
+/// Queries a cluster node for the owners of all slots.
+pub(super) async fn query_slots(connection: &Connection) -> Result<SlotsReply, Error> {
+    let _expected = connection.expect_values(SLOT_MAP_KIB);
+    let reply = connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?;
+    match reply.extract_error() {
+        Ok(reply) => Ok(SlotsReply::Ranges(parse_slots(reply, connection.address()))),
+        Err(error) => Ok(SlotsReply::Rejected(error.into())),
+    }
 }
 
 /// Refreshes the slot map. Fails if another master belongs to the same cluster.
 pub(super) async fn refresh_topology(connection: &Connection, health: &Health, now: Instant) -> Result<(), Error> {
     match query_slots(connection).await? {
-        Ok(ranges) => {
+        SlotsReply::Ranges(ranges) => {
             health.claim_nodes(ranges.iter().filter_map(|range| range.owner_id.as_deref()))?;
             health.topology().record_map(ranges, now);
         }
-        Err(error) if error.is_transient() => {}
-        Err(_) => health.topology().record_refusal(),
+        SlotsReply::Rejected(error) if error.is_transient() => {}
+        SlotsReply::Rejected(_) => health.topology().record_refusal(),
     }
     Ok(())
 }
 
 /// Queries one section of `INFO` and parses the `name:value` lines.
 async fn query_info(connection: &Connection, section: &str) -> Result<Info, Error> {
-    let text = match connection.call(cmd("INFO").arg(section), None).await?.extract_error().map_err(Error::from) {
+    let reply = connection.call(cmd("INFO").arg(section), None).await?;
+    let text = match reply.extract_error().map_err(Error::from) {
         Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
         Err(error) if error.is_transient() => return Err(error),
         Err(_) => return Err(Error::Denied("restart_guard requires INFO; allow +info in the user's ACL".into())),
