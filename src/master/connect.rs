@@ -18,7 +18,7 @@ use crate::master::health::Health;
 use crate::master::identity::{identify, refresh_topology};
 use crate::master::invalidations::Invalidations;
 use crate::net::bounded::{Bounded, Outstanding};
-use crate::net::tls::{self, HandshakeError};
+use crate::net::tls::{self, HandshakeError, TlsSettings};
 use crate::runtime::{Handle, Stream, on_heap};
 use crate::wire::script::{CompareAndDelete, refuses, unexpected};
 
@@ -68,42 +68,42 @@ impl From<Error> for LoginError {
 /// attempt uses [`Handshake::Minimal`], unless a guard needs the replies of the full handshake.
 pub(super) async fn connect_to(endpoint: &Endpoint, handle: &Handle, health: &Health) -> Result<Connection, Error> {
     let mut handshake = if endpoint.resp2 { Handshake::Resp2 } else { Handshake::Resp3 };
-    let mut hung_up = None;
-    let mut changed = None;
+    let mut first_close = None;
+    let mut with_new_login = None;
     loop {
-        let endpoint = changed.as_ref().unwrap_or(endpoint);
-        match connect_over(on_heap(|| open(endpoint, handle)).await?, handshake, endpoint, handle, health).await {
+        let endpoint = with_new_login.as_ref().unwrap_or(endpoint);
+        let stream = on_heap(|| open(endpoint, handle)).await?;
+        match run_handshake(stream, handshake, endpoint, handle, health).await {
             Ok(connection) => return Ok(connection),
             Err(LoginError::Final(error)) => return Err(error),
             Err(LoginError::Password(why)) => match endpoint.with_changed_login(handle).await {
-                Some(endpoint) => changed = Some(endpoint),
+                Some(endpoint) => with_new_login = Some(endpoint),
                 // Credentials that worked before are probably being rotated, so callers keep waiting.
                 None if health.is_identified() => return Err(Error::Setup(why)),
                 None => return Err(Error::Denied(why)),
             },
             Err(LoginError::Resp3Unsupported) => handshake = Handshake::Resp2,
-            Err(LoginError::Closed(error)) => {
-                let is_again = hung_up.is_some();
-                let first = hung_up.get_or_insert(error);
-                if is_again && health.guards().are_on() {
-                    let hint = "restart_guard needs INFO and min_replicas needs WAIT, which a proxy may not support";
-                    return Err(match first {
-                        Error::Connect(reason) => Error::connect(&format_args!("{reason} ({hint})")),
-                        other => other.clone(),
-                    });
-                }
-                if is_again && handshake == Handshake::Minimal {
-                    return Err(first.clone());
-                }
-                if is_again {
-                    handshake = Handshake::Minimal;
-                }
-            }
+            Err(LoginError::Closed(error)) => match &first_close {
+                None => first_close = Some(error),
+                Some(first) if health.guards().are_on() => return Err(add_guard_hint(first)),
+                Some(first) if handshake == Handshake::Minimal => return Err(first.clone()),
+                Some(_) => handshake = Handshake::Minimal,
+            },
         }
     }
 }
 
-async fn connect_over(
+/// Adds to a connection error that the guards' commands may have made a proxy close the connection.
+fn add_guard_hint(error: &Error) -> Error {
+    let hint = "restart_guard needs INFO and min_replicas needs WAIT, which a proxy may not support";
+    match error {
+        Error::Connect(reason) => Error::connect(&format_args!("{reason} ({hint})")),
+        other => other.clone(),
+    }
+}
+
+/// Authenticates on `stream`, and then selects the database and checks the server concurrently.
+async fn run_handshake(
     stream: Stream,
     handshake: Handshake,
     endpoint: &Endpoint,
@@ -112,7 +112,7 @@ async fn connect_over(
 ) -> Result<Connection, LoginError> {
     let protocol = if handshake == Handshake::Resp3 { ProtocolVersion::RESP3 } else { ProtocolVersion::RESP2 };
     let connection = on_heap(|| log_in_over(stream, endpoint, handle, protocol)).await?;
-    let greeting = async {
+    let check = async {
         match handshake {
             Handshake::Resp3 | Handshake::Resp2 => {
                 on_heap(|| check_server(&connection, endpoint, handle, health)).await
@@ -120,36 +120,47 @@ async fn connect_over(
             Handshake::Minimal => check_server_minimally(&connection, health, handle).await,
         }
     };
-    let (selected, greeted) = join(select_database(&connection, endpoint.db), greeting).await;
-    selected.and(greeted)?;
+    let (selected, checked) = join(select_database(&connection, endpoint.db), check).await;
+    selected?;
+    checked?;
     Ok(connection)
 }
 
 /// Opens a byte stream to the endpoint's address, with TLS if configured.
 async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
-    let opened = match open_once(endpoint, handle).await? {
-        // A server sends this alert if it has no algorithm in common with rustls, but also on a transient fault.
-        Err(error) if matches!(HandshakeError::of(&error), Some(HandshakeError::Alert(_))) => {
-            open_once(endpoint, handle).await?
-        }
-        first => first,
-    };
-    opened.map_err(|error| {
-        let message = one_line(&error.to_string()).into();
-        match (error.kind(), HandshakeError::of(&error)) {
-            (io::ErrorKind::Unsupported, _) => Error::UnsupportedTls(message),
-            (io::ErrorKind::InvalidInput, _) | (_, Some(HandshakeError::Rejected(_))) => Error::Denied(message),
-            _ => setup_error(&error.into()),
-        }
-    })
+    let socket = open_socket(endpoint, handle).await?;
+    let Some(tls) = &endpoint.tls else { return Ok(socket) };
+    let Address::Tcp { host, .. } = &endpoint.address else { return Ok(socket) };
+
+    let mut result = start_tls(tls, host, socket).await;
+    // A server sends this alert if it has no algorithm in common with rustls, but also on a transient fault.
+    if let Err(error) = &result
+        && let Some(HandshakeError::Alert(_)) = HandshakeError::of(error)
+    {
+        let socket = open_socket(endpoint, handle).await?;
+        result = start_tls(tls, host, socket).await;
+    }
+    result.map_err(tls_error)
 }
 
-/// Runs one attempt for [`open`]. The outer error comes from connecting, and the inner one from the TLS handshake.
-async fn open_once(endpoint: &Endpoint, handle: &Handle) -> Result<io::Result<Stream>, Error> {
-    let stream = handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await;
-    let stream = stream.map_err(|error| setup_error(&error.into()))?;
-    let (Some(tls), Address::Tcp { host, .. }) = (&endpoint.tls, &endpoint.address) else { return Ok(Ok(stream)) };
-    Ok(tls::connect(tls, host, stream).await.map(|stream| Box::new(stream) as Stream))
+async fn open_socket(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
+    let result = handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await;
+    result.map_err(|error| setup_error(&error.into()))
+}
+
+async fn start_tls(settings: &TlsSettings, host: &str, socket: Stream) -> io::Result<Stream> {
+    let stream = tls::connect(settings, host, socket).await?;
+    Ok(Box::new(stream))
+}
+
+/// Classifies the error of a TLS handshake.
+fn tls_error(error: io::Error) -> Error {
+    let message = one_line(&error.to_string()).into();
+    match (error.kind(), HandshakeError::of(&error)) {
+        (io::ErrorKind::Unsupported, _) => Error::UnsupportedTls(message),
+        (io::ErrorKind::InvalidInput, _) | (_, Some(HandshakeError::Rejected(_))) => Error::Denied(message),
+        _ => setup_error(&error.into()),
+    }
 }
 
 /// Connects and authenticates to any kind of server, including a sentinel, preferring RESP3. Returns the connection and
@@ -157,7 +168,8 @@ async fn open_once(endpoint: &Endpoint, handle: &Handle) -> Result<io::Result<St
 pub(super) async fn log_in(endpoint: &Endpoint, handle: &Handle) -> Result<(Connection, ProtocolVersion), Error> {
     let mut protocol = ProtocolVersion::RESP3;
     loop {
-        match log_in_over(open(endpoint, handle).await?, endpoint, handle, protocol).await {
+        let stream = open(endpoint, handle).await?;
+        match log_in_over(stream, endpoint, handle, protocol).await {
             Ok(connection) => return Ok((connection, protocol)),
             Err(LoginError::Password(why)) => return Err(Error::Denied(why)),
             Err(LoginError::Resp3Unsupported) => protocol = ProtocolVersion::RESP2,
@@ -166,6 +178,7 @@ pub(super) async fn log_in(endpoint: &Endpoint, handle: &Handle) -> Result<(Conn
     }
 }
 
+/// Starts a connection on `stream` and authenticates. Over RESP3, redis-rs sends the credentials with `HELLO`.
 async fn log_in_over(
     stream: Stream,
     endpoint: &Endpoint,
@@ -173,32 +186,18 @@ async fn log_in_over(
     protocol: ProtocolVersion,
 ) -> Result<Connection, LoginError> {
     let is_resp3 = protocol == ProtocolVersion::RESP3;
-    let has_credentials = endpoint.password.is_some() || endpoint.credentials.is_some();
-    let failed = |error: RedisError| match error.code() {
-        None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::Closed(setup_error(&error)),
-        Some(code) if is_resp3 && !is_final(code, error.detail()) => LoginError::Resp3Unsupported,
-        _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3Unsupported,
-        // Some proxies accept nothing before a separate `AUTH`, not even `HELLO 3 AUTH`.
-        Some("NOAUTH") if is_resp3 && has_credentials => LoginError::Resp3Unsupported,
-        Some(_) if has_credentials => auth_error(error),
-        _ => LoginError::Final(setup_error(&error)),
-    };
-    // The engine enforces the deadlines. With its timeouts disabled, redis-rs does not need a runtime.
-    let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
-    let mut config = config.set_pipeline_buffer_size(MAX_QUEUED);
     let invalidations = is_resp3.then(Arc::<Invalidations>::default);
-    if let Some(invalidations) = invalidations.clone() {
-        config = config.set_push_sender(move |push| {
-            invalidations.handle_push(&push);
-            Ok::<(), Infallible>(())
-        });
-    }
-    let endpoint = endpoint.with_login(handle).await.map_err(|error| failed(error.into()))?;
+    let config = connection_config(invalidations.clone());
+    let classify = |error| login_error(error, endpoint, protocol);
+
+    let endpoint = endpoint.with_login(handle).await.map_err(|error| classify(error.into()))?;
     let login = if is_resp3 { endpoint.resp3_login() } else { RedisConnectionInfo::default().set_skip_set_lib_name() };
+
     let outstanding = Outstanding::default();
     let source = stream.source();
     let stream = Bounded::new(stream, outstanding.clone());
-    let (connection, driver) = MultiplexedConnection::new_with_config(&login, stream, config).await.map_err(failed)?;
+    let (connection, driver) =
+        MultiplexedConnection::new_with_config(&login, stream, config).await.map_err(classify)?;
     let connection = Connection::new(
         connection,
         endpoint.address.clone(),
@@ -208,10 +207,40 @@ async fn log_in_over(
         outstanding,
     );
     connection.start(driver, source);
+
     if !is_resp3 {
         log_in_resp2(&connection, &endpoint).await?;
     }
     Ok(connection)
+}
+
+/// Returns the redis-rs settings for a connection whose push messages, if any, go to `invalidations`.
+fn connection_config(invalidations: Option<Arc<Invalidations>>) -> AsyncConnectionConfig {
+    // The engine enforces the deadlines. With its timeouts disabled, redis-rs does not need a runtime.
+    let config = AsyncConnectionConfig::new()
+        .set_response_timeout(None)
+        .set_connection_timeout(None)
+        .set_pipeline_buffer_size(MAX_QUEUED);
+    let Some(invalidations) = invalidations else { return config };
+    config.set_push_sender(move |push| {
+        invalidations.handle_push(&push);
+        Ok::<(), Infallible>(())
+    })
+}
+
+/// Classifies an error from the credential provider or from the redis-rs handshake.
+fn login_error(error: RedisError, endpoint: &Endpoint, protocol: ProtocolVersion) -> LoginError {
+    let is_resp3 = protocol == ProtocolVersion::RESP3;
+    let has_credentials = endpoint.password.is_some() || endpoint.credentials.is_some();
+    match error.code() {
+        None if error.is_io_error() && !setup_error(&error).is_denial() => LoginError::Closed(setup_error(&error)),
+        Some(code) if is_resp3 && !is_denied_or_unavailable(code, error.detail()) => LoginError::Resp3Unsupported,
+        _ if error.kind() == ErrorKind::RESP3NotSupported => LoginError::Resp3Unsupported,
+        // Some proxies accept nothing before a separate `AUTH`, not even `HELLO 3 AUTH`.
+        Some("NOAUTH") if is_resp3 && has_credentials => LoginError::Resp3Unsupported,
+        Some(_) if has_credentials => auth_error(error),
+        _ => LoginError::Final(setup_error(&error)),
+    }
 }
 
 /// Sends `AUTH` if a password is configured. redis-rs could do this, but reports every `AUTH` error as a wrong
@@ -239,32 +268,48 @@ async fn log_in_resp2(connection: &Connection, endpoint: &Endpoint) -> Result<()
 /// Each service rejects `SELECT` with different text, so an unrecognized error counts as a denial only if the server
 /// responds to a `PING` and then repeats the error. Otherwise the server is failing, which may be transient.
 async fn select_database(connection: &Connection, db: i64) -> Result<(), Error> {
-    let select = cmd("SELECT").arg(db).take();
-    let refusal = async || match connection.call_without_timeout(&select).await? {
-        Value::Okay => Ok(None),
-        Value::ServerError(error) => Ok(Some(RedisError::from(error))),
-        other => Err(unexpected("SELECT", &other)),
-    };
-    let Some(error) = (if db == 0 { None } else { refusal().await? }) else { return Ok(()) };
-    let is_known =
-        is_final(error.code().unwrap_or_default(), error.detail()) || Error::from(error.clone()).is_transient();
-    if is_known || matches!(connection.call(&cmd("PING"), None).await?, Value::ServerError(ping) if !refuses(&ping)) {
-        return Err(classify_rejection(&error));
+    if db == 0 {
+        return Ok(());
     }
-    refusal().await?.map_or(Ok(()), |error| Err(Error::Denied(describe_rejection(&error))))
+    let Some(error) = send_select(connection, db).await? else { return Ok(()) };
+    let is_recognized = is_denied_or_unavailable(error.code().unwrap_or_default(), error.detail())
+        || Error::from(error.clone()).is_transient();
+    if is_recognized {
+        return Err(rejection_error(&error));
+    }
+
+    let pong = connection.call(&cmd("PING"), None).await?;
+    let is_server_failing = matches!(pong, Value::ServerError(error) if !refuses(&error));
+    if is_server_failing {
+        return Err(rejection_error(&error));
+    }
+
+    match send_select(connection, db).await? {
+        Some(error) => Err(Error::Denied(describe_rejection(&error))),
+        None => Ok(()),
+    }
+}
+
+/// Sends `SELECT`, and returns the server's error reply, if any.
+async fn send_select(connection: &Connection, db: i64) -> Result<Option<RedisError>, Error> {
+    match connection.call_without_timeout(cmd("SELECT").arg(db)).await? {
+        Value::Okay => Ok(None),
+        Value::ServerError(error) => Ok(Some(error.into())),
+        other => Err(unexpected("SELECT", &other)),
+    }
 }
 
 /// Classifies an authentication error. The password is considered wrong unless the server reports a transient error.
 /// The server's text is omitted because it may contain the password.
 fn auth_error(error: RedisError) -> LoginError {
-    let wrong = |reason: &str| LoginError::Password(format!("authentication failed: {reason}").into());
+    let wrong_password = |reason: &str| LoginError::Password(format!("authentication failed: {reason}").into());
     let transient = |reason: &str| Error::Setup(format!("connection setup failed: {reason}").into()).into();
     let is_full = error.detail().is_some_and(|details| mentions(details, &SERVER_FULL));
     match DENIALS.into_iter().find(|&code| Some(code) == error.code()) {
-        Some(code) => wrong(&format!("{code}, the password was not accepted")),
+        Some(code) => wrong_password(&format!("{code}, the password was not accepted")),
         None if is_full => transient("the server has too many clients"),
         None if Error::from(error).is_transient() => transient("the server cannot check the password right now"),
-        None => wrong("the password was not accepted"),
+        None => wrong_password("the password was not accepted"),
     }
 }
 
@@ -279,21 +324,27 @@ async fn check_server(
     handle: &Handle,
     health: &Health,
 ) -> Result<(), Error> {
-    let named = name_connection(connection, endpoint);
-    let (named, hello, may_eval, identified) =
-        join4(named, query_hello(connection), check_eval(connection), identify(connection, health, handle)).await;
+    let (named, hello, may_eval, identified) = join4(
+        name_connection(connection, endpoint),
+        query_hello(connection),
+        check_eval(connection),
+        identify(connection, health, handle),
+    )
+    .await;
     named?;
     let hello = hello?;
     identified?;
     check_role(&hello)?;
+
     if hello.text("mode") == "cluster" {
         connection.learn(|server| server.is_cluster = true);
         if health.topology().is_unknown() {
             refresh_topology(connection, health, handle.now()).await?;
         }
     }
-    let compare_command = CompareAndDelete::of(hello.text("server"), hello.text("version"));
+
     may_eval?;
+    let compare_command = CompareAndDelete::of(hello.text("server"), hello.text("version"));
     connection.learn(|server| server.compare_command = compare_command);
     Ok(())
 }
@@ -305,8 +356,10 @@ async fn check_server_minimally(connection: &Connection, health: &Health, handle
         health.record_identity(None, handle.now());
     }
     match connection.call(&cmd("PING"), None).await? {
-        Value::ServerError(error) if is_final(error.code(), error.details()) && error.code() != "NOPERM" => {
-            Err(classify_rejection(&error.into()))
+        Value::ServerError(error)
+            if is_denied_or_unavailable(error.code(), error.details()) && error.code() != "NOPERM" =>
+        {
+            Err(rejection_error(&error.into()))
         }
         _ => Ok(()),
     }
@@ -331,26 +384,21 @@ impl Hello {
 async fn query_hello(connection: &Connection) -> Result<Hello, Error> {
     let reply = connection.call(&cmd("HELLO"), None).await?;
     if let Value::ServerError(error) = &reply {
+        if is_denied_or_unavailable(error.code(), error.details()) {
+            return Err(rejection_error(&error.clone().into()));
+        }
         // Redis before version 6 does not support `HELLO`, and neither do some compatible servers.
-        let is_final = is_final(error.code(), error.details());
-        return if is_final {
-            Err(classify_rejection(&RedisError::from(error.clone())))
-        } else {
-            Ok(Hello(HashMap::new()))
-        };
+        return Ok(Hello(HashMap::new()));
     }
-    Ok(Hello(
-        redis::from_redis_value::<HashMap<String, Value>>(reply)
-            .unwrap_or_default()
-            .into_iter()
-            .filter_map(|(field, value)| Some((field, redis::from_redis_value(value).ok()?)))
-            .collect(),
-    ))
+    let fields: HashMap<String, Value> = redis::from_redis_value(reply).unwrap_or_default();
+    let text_fields = fields.into_iter().filter_map(|(name, value)| Some((name, redis::from_redis_value(value).ok()?)));
+    Ok(Hello(text_fields.collect()))
 }
 
 /// Returns whether a server that was a master during the handshake has since become a replica.
 pub(super) async fn is_replica(connection: &Connection) -> Result<bool, Error> {
-    Ok(check_role(&query_hello(connection).await?).is_err())
+    let hello = query_hello(connection).await?;
+    Ok(check_role(&hello).is_err())
 }
 
 /// Rejects replicas and sentinels. A replica replies to a release with 0 instead of an error, and a sentinel does not
@@ -394,20 +442,19 @@ fn setup_error(error: &RedisError) -> Error {
     } else if error.is_io_error() {
         Error::connect(error)
     } else {
-        classify_rejection(error)
+        rejection_error(error)
     }
 }
 
 /// Returns whether an error denies this user or reflects the server's state. Any other error only means that the server
 /// does not support the command.
-fn is_final(code: &str, details: Option<&str>) -> bool {
-    match code {
-        code if DENIALS.contains(&code) || TRANSIENT.contains(&code) => true,
-        _ => details.is_some_and(|details| mentions(details, &SERVER_FULL)),
-    }
+fn is_denied_or_unavailable(code: &str, details: Option<&str>) -> bool {
+    let is_full = details.is_some_and(|details| mentions(details, &SERVER_FULL));
+    DENIALS.contains(&code) || TRANSIENT.contains(&code) || is_full
 }
 
-fn classify_rejection(error: &RedisError) -> Error {
+/// Classifies the server's error reply to a handshake command.
+fn rejection_error(error: &RedisError) -> Error {
     match (error.code(), error.kind()) {
         (Some(code), _) if TRANSIENT.contains(&code) => Error::from(error.clone()),
         (Some(code), _) if DENIALS.contains(&code) => Error::Denied(describe_rejection(error)),

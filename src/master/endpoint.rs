@@ -103,6 +103,7 @@ impl Endpoint {
     /// Credential providers are compared by identity.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
+        // Destructure, so that a new field cannot be left out by accident.
         let Self {
             address,
             seeds,
@@ -122,17 +123,26 @@ impl Endpoint {
             health_check_interval,
             tls,
         } = self;
-        let credentials = match (credentials, &other.credentials) {
+        let has_same_provider = match (credentials, &other.credentials) {
             (Some(mine), Some(others)) => mine.id() == others.id(),
             (mine, others) => mine.is_none() && others.is_none(),
         };
-        credentials
+        has_same_provider
+            && *address == other.address
+            && *seeds == other.seeds
             && *max_connections == other.max_connections
-            && (address, db, username, password) == (&other.address, &other.db, &other.username, &other.password)
-            && (sentinel_username, sentinel_password) == (&other.sentinel_username, &other.sentinel_password)
-            && (client_name, resp2, keepalive) == (&other.client_name, &other.resp2, &other.keepalive)
-            && (socket_timeout, connect_timeout) == (&other.socket_timeout, &other.connect_timeout)
-            && (health_check_interval, tls, seeds) == (&other.health_check_interval, &other.tls, &other.seeds)
+            && *db == other.db
+            && *username == other.username
+            && *password == other.password
+            && *sentinel_username == other.sentinel_username
+            && *sentinel_password == other.sentinel_password
+            && *client_name == other.client_name
+            && *resp2 == other.resp2
+            && *socket_timeout == other.socket_timeout
+            && *connect_timeout == other.connect_timeout
+            && *keepalive == other.keepalive
+            && *health_check_interval == other.health_check_interval
+            && *tls == other.tls
     }
 
     /// Returns a copy of these settings for a server at another address, without the seeds.
@@ -184,15 +194,18 @@ impl Endpoint {
     pub async fn with_login(&self, handle: &Handle) -> io::Result<Self> {
         let mut endpoint = self.clone();
         if let Some(credentials) = endpoint.credentials.take() {
-            Login { username: endpoint.username, password: endpoint.password } = credentials.fetch(handle).await?;
+            let login = credentials.fetch(handle).await?;
+            endpoint.username = login.username;
+            endpoint.password = login.password;
         }
         Ok(endpoint)
     }
 
     /// Returns a copy with the credentials from `current_login`, or `None` if those are unavailable or unchanged.
     pub async fn with_changed_login(&self, handle: &Handle) -> Option<Self> {
-        let Login { username, password } = self.current_login.as_ref()?.fetch(handle).await.ok()?;
-        let has_changed = password.is_some() && (&username, &password) != (&self.username, &self.password);
+        let provider = self.current_login.as_ref()?;
+        let Login { username, password } = provider.fetch(handle).await.ok()?;
+        let has_changed = password.is_some() && (username != self.username || password != self.password);
         has_changed.then(|| Self { username, password, credentials: None, current_login: None, ..self.clone() })
     }
 
@@ -263,7 +276,9 @@ mod tests {
     #[test]
     fn sentinels_use_separate_credentials() {
         let mut endpoint = at("redis");
-        (endpoint.username, endpoint.password, endpoint.db) = (Some("user".into()), Some("secret".into()), 3);
+        endpoint.username = Some("user".into());
+        endpoint.password = Some("secret".into());
+        endpoint.db = 3;
         let open = endpoint.sentinel("a".into(), 1);
         assert_eq!((open.username, open.password, open.db), (None, None, 0));
         endpoint.sentinel_password = Some("theirs".into());
@@ -272,7 +287,8 @@ mod tests {
 
     #[test]
     fn timeouts_override_defaults() {
-        let (short, long) = (Some(Duration::from_millis(100)), Some(Duration::from_secs(30)));
+        let short = Some(Duration::from_millis(100));
+        let long = Some(Duration::from_secs(30));
         let timeouts = |socket_timeout, connect_timeout| {
             let endpoint = Endpoint { socket_timeout, connect_timeout, ..at("redis") };
             (endpoint.reply_timeout(), endpoint.connection_timeout(), endpoint.connection_wait())

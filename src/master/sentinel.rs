@@ -49,6 +49,7 @@ struct MasterReport {
     sent_at: Instant,
     /// The number of announcements received before the query. Any later announcement invalidates this reply.
     messages: usize,
+    /// Whether the connection to `sentinel` receives failover announcements.
     is_subscribed: bool,
 }
 
@@ -80,17 +81,17 @@ impl Sentinels {
         let connect_through = |sentinel| async move {
             let report = self.subscribe(sentinel).await.map_err(|error| prefix_with_address(sentinel, error))?;
             let master = Endpoint { address: report.master.clone(), ..endpoint.clone() };
-            let connection = connect_to(&master, &self.handle, health).await;
-            if let Err(error) = &connection {
-                *lock(master_error) = Some(error.clone());
+            let result = connect_to(&master, &self.handle, health).await;
+            match &result {
+                Ok(_) => *lock(&self.last_report) = Some(report),
+                Err(error) => *lock(master_error) = Some(error.clone()),
             }
-            let connection = connection?;
-            *lock(&self.last_report) = Some(report);
-            Ok(connection)
+            result
         };
+
         let attempts: Vec<_> = self.endpoints.iter().map(connect_through).collect();
-        let connection = race(attempts, HEAD_START, &self.handle).await.unwrap_or(Err(Error::Timeout));
-        connection.map_err(|error| lock(master_error).take().unwrap_or(error))
+        let result = race(attempts, HEAD_START, &self.handle).await.unwrap_or(Err(Error::Timeout));
+        result.map_err(|error| lock(master_error).take().unwrap_or(error))
     }
 
     /// Returns the current master's address, or `None` if no sentinel reports one within `timeout`.
@@ -99,14 +100,20 @@ impl Sentinels {
         let refresh = pin!(async {
             let _refreshing = self.refreshing.lock().await;
             let last_report = lock(&self.last_report).clone();
-            let mut attempts = match last_report {
-                Some(last_report) if last_report.is_valid_at(now) => return Some(last_report.master),
-                Some(last_report) => vec![self.query_master(last_report.sentinel, last_report.is_subscribed).boxed()],
-                None => Vec::new(),
-            };
+            let mut attempts = Vec::new();
+            if let Some(report) = last_report {
+                if report.is_valid_at(now) {
+                    return Some(report.master);
+                }
+                // Start with the sentinel that is already connected.
+                attempts.push(self.query_master(report.sentinel, report.is_subscribed).boxed());
+            }
             attempts.extend(self.endpoints.iter().map(|sentinel| self.subscribe(sentinel).boxed()));
+
             let report = race(attempts, HEAD_START, &self.handle).await?.ok()?;
-            Some(lock(&self.last_report).insert(report).master.clone())
+            let master = report.master.clone();
+            *lock(&self.last_report) = Some(report);
+            Some(master)
         });
         self.handle.timeout_while_driven(timeout, refresh).await?
     }
@@ -121,22 +128,20 @@ impl Sentinels {
         let commands = CHANNELS.map(|channel| cmd("SUBSCRIBE").arg(channel).take());
         let subscribed = join_all(commands.iter().map(|command| connection.call(command, None)));
         let (replies, report) = join(subscribed, self.query_master(connection.clone(), false)).await;
-        Ok(MasterReport {
-            is_subscribed: replies.iter().all(|reply| matches!(reply, Ok(Value::Push { .. }))),
-            ..report?
-        })
+        let is_subscribed = replies.iter().all(|reply| matches!(reply, Ok(Value::Push { .. })));
+        Ok(MasterReport { is_subscribed, ..report? })
     }
 
     async fn query_master(&self, sentinel: Connection, is_subscribed: bool) -> Result<MasterReport, Error> {
         let service = &self.service;
         let sent_at = self.handle.now();
         let messages = sentinel.messages();
-        let (host, port) =
-            match sentinel.call(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service), None).await? {
-                Value::ServerError(error) => Err(Error::Setup(format!("master lookup failed: {error}").into())),
-                Value::Nil => Err(Error::Setup(format!("unknown master name {service:?}").into())),
-                address => redis::from_redis_value(address).map_err(|_| Error::Setup("invalid master address".into())),
-            }?;
+        let reply = sentinel.call(cmd("SENTINEL").arg("GET-MASTER-ADDR-BY-NAME").arg(service), None).await?;
+        let (host, port) = match reply {
+            Value::ServerError(error) => return Err(Error::Setup(format!("master lookup failed: {error}").into())),
+            Value::Nil => return Err(Error::Setup(format!("unknown master name {service:?}").into())),
+            address => redis::from_redis_value(address).map_err(|_| Error::Setup("invalid master address".into()))?,
+        };
         Ok(MasterReport { master: Address::Tcp { host, port }, sentinel, sent_at, messages, is_subscribed })
     }
 }
