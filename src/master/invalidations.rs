@@ -47,9 +47,13 @@ impl Invalidations {
     pub fn handle_push(&self, push: &PushInfo) {
         match (&push.kind, push.data.first()) {
             (PushKind::Disconnection, _) => lock(&self.keys).clear(),
-            (PushKind::Invalidate, Some(Value::Array(keys))) => keys.iter().for_each(|key| self.invalidate(key)),
+            (PushKind::Invalidate, Some(Value::Array(keys))) => {
+                for key in keys {
+                    self.invalidate(key);
+                }
+            }
             // The database was flushed.
-            (PushKind::Invalidate, _) => std::mem::take(&mut *lock(&self.keys)).into_values().flatten().for_each(wake),
+            (PushKind::Invalidate, _) => self.invalidate_all(),
             (PushKind::Message, _) => _ = self.messages.fetch_add(1, Ordering::Relaxed),
             _ => {}
         }
@@ -57,14 +61,23 @@ impl Invalidations {
 
     fn invalidate(&self, key: &Value) {
         let Value::BulkString(key) = with_bulk_strings(key.clone()) else { return };
-        let waiting = lock(&self.keys).remove(&key);
-        waiting.into_iter().flatten().for_each(wake);
+        let watchers = lock(&self.keys).remove(&key);
+        notify(watchers.unwrap_or_default());
+    }
+
+    fn invalidate_all(&self) {
+        let mut keys = lock(&self.keys);
+        for watchers in std::mem::take(&mut *keys).into_values() {
+            notify(watchers);
+        }
     }
 }
 
-fn wake(waiting: oneshot::Sender<()>) {
-    // Sending fails if the task stopped waiting and dropped its receiver.
-    _ = waiting.send(());
+fn notify(watchers: Vec<oneshot::Sender<()>>) {
+    for watcher in watchers {
+        // Sending fails if the task stopped waiting and dropped its receiver.
+        _ = watcher.send(());
+    }
 }
 
 impl KeyInvalidated {
@@ -77,11 +90,11 @@ impl KeyInvalidated {
 impl Drop for KeyInvalidated {
     fn drop(&mut self) {
         self.notified.close();
-        let mut waiting = lock(&self.invalidations.keys);
-        if let Some(others) = waiting.get_mut(&self.key) {
-            others.retain(|other| !other.is_closed());
-            if others.is_empty() {
-                waiting.remove(&self.key);
+        let mut keys = lock(&self.invalidations.keys);
+        if let Some(watchers) = keys.get_mut(&self.key) {
+            watchers.retain(|watcher| !watcher.is_closed());
+            if watchers.is_empty() {
+                keys.remove(&self.key);
             }
         }
     }
@@ -109,8 +122,9 @@ mod tests {
     #[test]
     fn notifies_all_watchers_of_key() {
         let invalidations = Arc::new(Invalidations::default());
-        let (mut one, mut two, mut other) =
-            (watch_key(&invalidations, b"a"), watch_key(&invalidations, b"a"), watch_key(&invalidations, b"b"));
+        let mut one = watch_key(&invalidations, b"a");
+        let mut two = watch_key(&invalidations, b"a");
+        let mut other = watch_key(&invalidations, b"b");
         invalidations.handle_push(&invalidate(&["c", "a"]));
         assert_eq!(one.notified().now_or_never(), Some(Ok(())));
         assert_eq!(two.notified().now_or_never(), Some(Ok(())));

@@ -50,8 +50,9 @@ impl Guards {
     /// Returns whether `other` was configured with the same settings.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
-        (self.restart, self.others_ttl_ms, self.min_replicas)
-            == (other.restart, other.others_ttl_ms, other.min_replicas)
+        self.restart == other.restart
+            && self.others_ttl_ms == other.others_ttl_ms
+            && self.min_replicas == other.min_replicas
     }
 
     /// Records the TTL of a lock that is about to be acquired.
@@ -122,11 +123,17 @@ impl Quarantine {
     }
 }
 
+/// The server that a check found, and the time of that check.
+#[derive(Debug)]
+struct IdentityCheck {
+    server: ServerIdentity,
+    at: Instant,
+}
+
 /// The known restarts and failovers of one master.
 #[derive(Debug, Default)]
 pub struct MasterHistory {
-    /// The most recently seen server, and the time of that check.
-    seen: Option<(ServerIdentity, Instant)>,
+    last_check: Option<IdentityCheck>,
     /// The quarantine that ends last. Not cleared on expiry.
     latest: Option<Quarantine>,
 }
@@ -141,37 +148,50 @@ impl MasterHistory {
     /// Starts a quarantine for an event that occurred `age` ago, unless an existing quarantine ends later. Returns
     /// whichever applies.
     pub fn start_quarantine(&mut self, reason: QuarantineReason, age: Duration, now: Instant) -> Quarantine {
+        if let Some(latest) = self.latest
+            && latest.age(now) < age
+        {
+            return latest;
+        }
         let quarantine = Quarantine { reason, found_at: now, age };
-        *self.latest.insert(self.latest.filter(|latest| latest.age(now) < age).unwrap_or(quarantine))
+        self.latest = Some(quarantine);
+        quarantine
     }
 
     /// Compares `server` with the previously seen one. Returns a quarantine if the master may have lost data.
     pub fn check_server(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
-        let before = self.seen.replace((server.clone(), now));
-        let restarted = self.check_run_id(server, before.as_ref(), now);
-        let known = before.and_then(|(server, _)| server.promotion);
-        match &server.promotion {
-            Some(Promotion { id, age }) if known.is_none_or(|known| known.id != *id) => {
-                Some(self.start_quarantine(QuarantineReason::Replaced, *age, now))
-            }
-            _ => restarted,
+        let previous = self.last_check.replace(IdentityCheck { server: server.clone(), at: now });
+        let run_id_quarantine = self.check_run_id(server, previous.as_ref(), now);
+
+        let known_promotion = previous.and_then(|check| check.server.promotion);
+        if let Some(promotion) = &server.promotion
+            && known_promotion.is_none_or(|known| known.id != promotion.id)
+        {
+            return Some(self.start_quarantine(QuarantineReason::Replaced, promotion.age, now));
         }
+        run_id_quarantine
     }
 
+    /// Starts a quarantine if `server` is a process that has not been seen before and may lack earlier locks.
     fn check_run_id(
         &mut self,
         server: &ServerIdentity,
-        before: Option<&(ServerIdentity, Instant)>,
+        previous: Option<&IdentityCheck>,
         now: Instant,
     ) -> Option<Quarantine> {
-        let is_new = before.is_none_or(|(seen, _)| seen.run_id != server.run_id);
-        let was_running = before.is_some_and(|(_, seen_at)| server.uptime > now.since(*seen_at));
-        match (is_new, was_running) {
-            (false, _) => None,
-            (true, true) => Some(self.start_quarantine(QuarantineReason::Replaced, Duration::ZERO, now)),
-            (true, false) if server.is_durable => None,
-            (true, false) => Some(self.start_quarantine(QuarantineReason::Restarted, server.uptime, now)),
+        if let Some(previous) = previous {
+            if previous.server.run_id == server.run_id {
+                return None;
+            }
+            // A process that was already running at the previous check is another server, not a restarted one.
+            if server.uptime > now.since(previous.at) {
+                return Some(self.start_quarantine(QuarantineReason::Replaced, Duration::ZERO, now));
+            }
         }
+        if server.is_durable {
+            return None;
+        }
+        Some(self.start_quarantine(QuarantineReason::Restarted, server.uptime, now))
     }
 }
 
@@ -217,7 +237,8 @@ mod tests {
 
     #[test]
     fn longer_ttl_extends_quarantine() {
-        let (guards, mut history) = (guards(1000), MasterHistory::default());
+        let guards = guards(1000);
+        let mut history = MasterHistory::default();
         let quarantine = history.check_server(&server("a", 2, false), at(1000)).unwrap();
         assert!(!quarantine.is_active(&guards, at(1000)));
         guards.record_ttl(60_000);

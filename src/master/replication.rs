@@ -54,7 +54,8 @@ impl<'a> Replication<'a> {
     pub async fn confirm(&self) -> Result<(), Error> {
         let Some(wait) = lock(&self.wait).take() else { return Ok(()) };
         let required = self.health.guards().min_replicas;
-        let error = match wait.await.unwrap_or(Err(Error::Closed))? {
+        let reply = wait.await.unwrap_or(Err(Error::Closed))?;
+        let error = match reply {
             Value::Int(count) if count >= required.into() => return Ok(()),
             Value::Int(count) => Error::unusable_reply(&format_args!(
                 "too few replicas: {count} acknowledged the lock, but min_replicas is {required}"

@@ -43,12 +43,13 @@ pub struct Topology {
     version: u64,
 }
 
+/// The state of the most recent request for the slot map.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Refresh {
     #[default]
     Never,
-    /// The map was last requested at this instant, and is valid for this duration.
-    At(Instant, Duration),
+    /// The map was last requested at `sent_at`, and is valid for `max_age`.
+    Requested { sent_at: Instant, max_age: Duration },
     /// The server rejected `CLUSTER SLOTS`, so routes are learned only from redirections.
     Refused,
 }
@@ -91,21 +92,31 @@ impl Topology {
 
     /// Returns the address to which commands for `key` are sent.
     pub(super) fn route(&self, key: &[u8]) -> Option<&Address> {
-        let owner = self.owners.get(&Slot::for_key(key)).filter(|_| self.has_redirected);
-        owner.map(|owner| &**owner).or_else(|| self.any_except(&[]))
+        if self.has_redirected
+            && let Some(owner) = self.owners.get(&Slot::for_key(key))
+        {
+            return Some(owner);
+        }
+        self.any_except(&[])
     }
 
     /// Returns the node to try when a slot's owner is unknown: one outside `except` that has not failed, or else the
     /// one that failed longest ago.
     pub(super) fn any_except(&self, except: &[Address]) -> Option<&Address> {
-        let (first, second) = if self.has_redirected { (&self.nodes, &self.seeds) } else { (&self.seeds, &self.nodes) };
-        let all = first.iter().chain(second).filter(|address| !except.contains(address));
-        all.min_by_key(|&address| self.failed.iter().position(|failed| failed == address))
+        let known = if self.has_redirected {
+            self.nodes.iter().chain(&self.seeds)
+        } else {
+            self.seeds.iter().chain(&self.nodes)
+        };
+        let candidates = known.filter(|address| !except.contains(address));
+        // A node that has not failed has the position `None`, which sorts first.
+        candidates.min_by_key(|&address| self.failed.iter().position(|failed| failed == address))
     }
 
     /// Returns whether commands are routed to `address`. If not, connections to that address are no longer needed.
     pub(super) fn is_in_use(&self, address: &Address) -> bool {
-        self.has_redirected && self.nodes.contains(address) || self.any_except(&[]) == Some(address)
+        let is_routed_by_slot = self.has_redirected && self.nodes.contains(address);
+        is_routed_by_slot || self.any_except(&[]) == Some(address)
     }
 
     /// Records that the slot of `key` has moved to `owner`.
@@ -114,16 +125,19 @@ impl Topology {
             self.nodes.truncate(MAX_NODES - 1);
             self.nodes.push(owner.clone());
         }
-        let before = self.owners.insert(Slot::for_key(key), Arc::new(owner.clone()));
+        let previous_owner = self.owners.insert(Slot::for_key(key), Arc::new(owner.clone()));
         self.record_redirection();
-        if before.as_deref() != Some(owner) {
+        if previous_owner.as_deref() != Some(owner) {
             self.mark_stale();
         }
     }
 
     /// Records that a node sent a redirection, which enables routing by slot.
     pub(super) fn record_redirection(&mut self) {
-        self.version += u64::from(!std::mem::replace(&mut self.has_redirected, true));
+        if !self.has_redirected {
+            self.has_redirected = true;
+            self.version += 1;
+        }
     }
 
     /// Returns whether any node has shown signs of belonging to a cluster.
@@ -137,15 +151,16 @@ impl Topology {
             return;
         }
         self.owners.retain(|_, owner| **owner != *address);
-        let Self { failed, nodes, seeds, .. } = self;
-        failed.retain(|known| known != address && (nodes.contains(known) || seeds.contains(known)));
-        failed.push(address.clone());
+        self.failed.retain(|failed| self.nodes.contains(failed) || self.seeds.contains(failed));
+        // Move the address to the end, as the most recent failure.
+        self.failed.retain(|failed| failed != address);
+        self.failed.push(address.clone());
         self.mark_stale();
     }
 
     fn mark_stale(&mut self) {
         self.ranges.clear();
-        if let Refresh::At(_, max_age) = &mut self.refresh {
+        if let Refresh::Requested { max_age, .. } = &mut self.refresh {
             *max_age = MAX_STALE_AGE;
         }
     }
@@ -159,11 +174,11 @@ impl Topology {
     pub(super) fn begin_refresh(&mut self, now: Instant) -> bool {
         let is_due = match self.refresh {
             Refresh::Never => true,
-            Refresh::At(sent_at, max_age) => now.since(sent_at) >= max_age,
+            Refresh::Requested { sent_at, max_age } => now.since(sent_at) >= max_age,
             Refresh::Refused => false,
         };
         if is_due {
-            self.refresh = Refresh::At(now, MAX_AGE);
+            self.refresh = Refresh::Requested { sent_at: now, max_age: MAX_AGE };
         }
         is_due
     }
@@ -177,24 +192,31 @@ impl Topology {
     /// which comes from a node that has itself left, and an outdated one, which may have sat unread in a thread's
     /// session.
     pub(super) fn record_map(&mut self, ranges: Vec<SlotRange>, sent_at: Instant) {
-        match self.refresh {
-            _ if ranges.is_empty() || ranges == self.ranges => return,
-            Refresh::At(latest, _) if sent_at < latest => return,
-            Refresh::At(..) => {}
-            Refresh::Never | Refresh::Refused => self.refresh = Refresh::At(sent_at, MAX_AGE),
+        if ranges.is_empty() || ranges == self.ranges {
+            return;
         }
+        match self.refresh {
+            Refresh::Requested { sent_at: latest, .. } if sent_at < latest => return,
+            Refresh::Requested { .. } => {}
+            Refresh::Never | Refresh::Refused => self.refresh = Refresh::Requested { sent_at, max_age: MAX_AGE },
+        }
+
         self.nodes.clear();
         let owners = ranges.iter().map(SlotRange::owner);
-        for node in owners.chain(ranges.iter().flat_map(|range| &range.nodes[1..])) {
+        let replicas = ranges.iter().flat_map(|range| &range.nodes[1..]);
+        for node in owners.chain(replicas) {
             if self.nodes.len() < MAX_NODES && !self.nodes.contains(node) {
                 self.nodes.push(node.clone());
             }
         }
+
         self.owners.clear();
         for range in &ranges {
             let owner = Arc::new(range.owner().clone());
-            self.owners.extend((range.first..=range.last).map_while(Slot::new).map(|slot| (slot, Arc::clone(&owner))));
+            let slots = (range.first..=range.last).map_while(Slot::new);
+            self.owners.extend(slots.map(|slot| (slot, Arc::clone(&owner))));
         }
+
         self.ranges = ranges;
         self.version += 1;
     }
@@ -202,10 +224,10 @@ impl Topology {
 
 /// Returns the address of a node reported by the server at `sender`. An empty `host` means that server's own host.
 pub(super) fn address_of(host: &str, port: u16, sender: &Address) -> Option<Address> {
-    let host = match sender {
-        _ if host == "?" => return None, // the cluster announces hostnames, but this node has none
-        Address::Tcp { host: own, .. } if host.is_empty() => own,
-        _ if host.is_empty() => return None,
+    let host = match (host, sender) {
+        ("", Address::Tcp { host: sender_host, .. }) => sender_host,
+        // "?" means that the cluster announces hostnames, but this node has none.
+        ("" | "?", _) => return None,
         _ => host,
     };
     Some(Address::Tcp { host: host.to_owned(), port })
@@ -213,27 +235,45 @@ pub(super) fn address_of(host: &str, port: u16, sender: &Address) -> Option<Addr
 
 /// Parses the `CLUSTER SLOTS` reply from the server at `sender`. The parser in redis-rs is private.
 pub(super) fn parse_slots(reply: Value, sender: &Address) -> Vec<SlotRange> {
-    fn next<T: FromRedisValue>(values: &mut impl Iterator<Item = Value>) -> Option<T> {
-        redis::from_redis_value(values.next()?).ok()
-    }
-    let node = |node: Value| {
-        let fields = &mut node.into_sequence().ok()?.into_iter();
-        let host = next::<Option<String>>(fields)?.unwrap_or_default();
-        Some((address_of(&host, next(fields)?, sender)?, next::<String>(fields)))
-    };
-    let range = |range: Value| {
-        let fields = &mut range.into_sequence().ok()?.into_iter();
-        let first = next(fields)?;
-        let last = next(fields)?;
-        let (owner, owner_id) = node(fields.next()?)?;
-        let replicas = fields.filter_map(node).map(|(replica, _)| replica);
-        Some(SlotRange { first, last, nodes: std::iter::once(owner).chain(replicas).collect(), owner_id })
-    };
-    let mut ranges: Vec<_> = reply.into_sequence().unwrap_or_default().into_iter().filter_map(range).collect();
+    let entries = reply.into_sequence().unwrap_or_default();
+    let mut ranges: Vec<_> = entries.into_iter().filter_map(|entry| parse_range(entry, sender)).collect();
     // Drop overlapping ranges, which could make even a short reply very slow to process.
     ranges.sort_by_key(|range| range.first);
     ranges.dedup_by(|range, before| range.first <= before.last);
     ranges
+}
+
+/// Parses `[first slot, last slot, owner, replica...]`.
+fn parse_range(entry: Value, sender: &Address) -> Option<SlotRange> {
+    let mut fields = entry.into_sequence().ok()?.into_iter();
+    let first = parse_next(&mut fields)?;
+    let last = parse_next(&mut fields)?;
+    let owner = parse_node(fields.next()?, sender)?;
+    let replicas = fields.filter_map(|field| parse_node(field, sender));
+
+    let mut nodes = vec![owner.address];
+    nodes.extend(replicas.map(|replica| replica.address));
+    Some(SlotRange { first, last, nodes, owner_id: owner.id })
+}
+
+/// One node in the reply to `CLUSTER SLOTS`.
+struct NodeEntry {
+    address: Address,
+    id: Option<String>,
+}
+
+/// Parses `[host, port, node ID]`. The host may be nil, and the ID may be missing.
+fn parse_node(entry: Value, sender: &Address) -> Option<NodeEntry> {
+    let mut fields = entry.into_sequence().ok()?.into_iter();
+    let host: Option<String> = parse_next(&mut fields)?;
+    let port = parse_next(&mut fields)?;
+    let id = parse_next(&mut fields);
+    let address = address_of(&host.unwrap_or_default(), port, sender)?;
+    Some(NodeEntry { address, id })
+}
+
+fn parse_next<T: FromRedisValue>(fields: &mut impl Iterator<Item = Value>) -> Option<T> {
+    redis::from_redis_value(fields.next()?).ok()
 }
 
 #[cfg(test)]
