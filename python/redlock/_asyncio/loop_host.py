@@ -6,12 +6,15 @@ import math
 import os
 from collections.abc import AsyncGenerator
 from contextvars import Context
-from typing import Any
+from typing import TYPE_CHECKING, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from redlock._asyncio.watching_thread import WatchingThread
 from redlock._clients.delegate import Delegate
 from redlock._redlock import RELEASE_TIMEOUT, ClientCall, Engine, LoopSession, Operation, close_unused, now
+
+if TYPE_CHECKING:
+    from types import AsyncGeneratorType
 
 # Seconds that a canceled caller waits for its lock to be released. The release takes one round trip, and the engine
 # gives up on unresponsive servers sooner than this.
@@ -23,10 +26,15 @@ MAX_TURN_INTERVAL = 0.5
 CLIENT_TIMEOUT = 10.0
 # The limit on concurrent calls per client. Each uses a connection, so a hung server could exhaust file descriptors.
 MAX_CLIENT_CALLS = 64
+# Seconds between checks for pending work while a manager closes or the loop shuts down.
+DRAIN_POLL_INTERVAL = 0.002
 
 
 class LoopHost:
     """Waits for the engine's sockets and deadlines, using one event loop's reader and timers.
+
+    The engine makes progress only in a *turn*, which this host runs when an operation starts or is canceled, when the
+    engine's file descriptor is readable, and when the timer fires.
 
     Only the loop's reader, timers and tasks reference a host, so the host and its connections are freed with the loop.
     Managers that use the same servers share a host. Once their pool is closed, the host disconnects whenever it is
@@ -38,10 +46,14 @@ class LoopHost:
 
     def __init__(self, session: LoopSession) -> None:
         self._session = session
-        self._calls: dict[int, _Call] = {}
+        self._calls: dict[int, _Call] = {}  # by operation ID
+
+        # Calls to custom clients.
         self._client_tasks: set[asyncio.Task[None]] = set()
-        self._shutdown_hook: Any = None
-        self._client_slots: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()
+        self._shutdown_hook: AsyncGeneratorType[None, None] | None = None  # see `_drain_at_shutdown`
+        self._client_slots: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()  # by server index
+
+        # What triggers the next turn.
         self._is_turn_scheduled = False
         self._timer_deadline = math.inf
         self._timer: ref[_Timer] | None = None  # kept alive by the loop
@@ -55,15 +67,22 @@ class LoopHost:
         Raises:
             RuntimeError: No event loop is running.
         """
-        loop, pool_id = asyncio.get_running_loop(), engine.pool_id
-        hosts = _HOSTS.get(loop) or _HOSTS.setdefault(loop, WeakValueDictionary())
-        return hosts.get(pool_id) or hosts.setdefault(pool_id, LoopHost(LoopSession(engine)))
+        loop = asyncio.get_running_loop()
+        hosts = _HOSTS.get(loop)
+        if hosts is None:
+            hosts = _HOSTS.setdefault(loop, WeakValueDictionary())
+
+        pool_id = engine.pool_id
+        host = hosts.get(pool_id)
+        if host is None:
+            host = hosts.setdefault(pool_id, LoopHost(LoopSession(engine)))
+        return host
 
     async def drain(self) -> None:
-        """Wait up to :data:`CLEANUP_TIMEOUT` seconds for a closed pool's pending work, because the loop may stop next."""
-        end = now() + CLEANUP_TIMEOUT
-        while not self.close_if_idle() and now() < end:  # noqa: ASYNC110 - an event would keep the loop alive
-            await asyncio.sleep(0.002)
+        """Wait up to :data:`CLEANUP_TIMEOUT` for a closed pool's pending work, because the loop may stop next."""
+        deadline = now() + CLEANUP_TIMEOUT
+        while not self.close_if_idle() and now() < deadline:  # noqa: ASYNC110 - an event would keep the loop alive
+            await asyncio.sleep(DRAIN_POLL_INTERVAL)
 
     def close_if_idle(self) -> bool:
         """Disconnect if the pool is closed and idle. Return ``False`` if pending work prevents disconnecting."""
@@ -71,11 +90,13 @@ class LoopHost:
             return True
         if self._calls or self._client_tasks or self._session.is_busy():
             return False
+
         if self._thread and (thread := self._thread()):
             thread.stop()
         elif self._watched_fd is not None:
             asyncio.get_running_loop().remove_reader(self._watched_fd)
-        self._watched_fd = self._thread = None
+        self._watched_fd = None
+        self._thread = None
         self._cancel_timer()  # a pending timer would keep this host alive, with its share of `max_connections`
         self._session.disconnect()
         return True
@@ -83,20 +104,20 @@ class LoopHost:
     async def run(self, operation: Operation, delegate: Delegate | None) -> None:
         """Run an operation to completion.
 
-        If the caller is canceled, any lock it acquired is released, and the caller waits up to :data:`CLEANUP_TIMEOUT` seconds
+        If the caller is canceled, any lock it acquired is released, and the caller waits up to :data:`CLEANUP_TIMEOUT`
         for that. A second cancellation returns immediately, and the release continues in the background.
 
         Raises:
             BaseException: The calling task was canceled, or the delegate raised an exception.
         """
         call = _Call(self, operation, delegate)
-        number = self.start(operation, call)
+        operation_id = self.start(operation, call)
         try:
             await call.done
         except (Exception, asyncio.CancelledError):
             call.cleaned_up = asyncio.get_running_loop().create_future()
-            if number in self._calls:
-                self._session.cancel(number)
+            if operation_id in self._calls:
+                self._session.cancel(operation_id)
                 self._turn()
             else:  # the operation finished before this task resumed
                 call.finish(None)
@@ -112,14 +133,15 @@ class LoopHost:
         return call.done
 
     def start(self, operation: Operation, call: "_Call") -> int:
-        """Start an operation and return its number. ``call`` is notified on completion."""
-        number = self._session.start(operation, call.delegate and call)
-        self._calls[number] = call
+        """Start an operation and return its ID. ``call`` is notified on completion."""
+        # The session passes `call` back with each of the operation's client calls, as `ClientCall.delegate`.
+        operation_id = self._session.start(operation, call if call.delegate else None)
+        self._calls[operation_id] = call
         if len(self._calls) > 1:
             self._schedule_turn()  # batch the commands of all ready tasks into one write
         else:
             self._turn()
-        return number
+        return operation_id
 
     def _schedule_turn(self) -> None:
         if not self._is_turn_scheduled:
@@ -159,7 +181,7 @@ class LoopHost:
         task.add_done_callback(end)
         self._client_tasks.add(task)
         if not self._shutdown_hook:
-            self._shutdown_hook = self._drain_at_shutdown()
+            self._shutdown_hook = cast("AsyncGeneratorType[None, None]", self._drain_at_shutdown())
             _advance(self._shutdown_hook)
 
     async def _drain_at_shutdown(self) -> AsyncGenerator[None, None]:
@@ -170,59 +192,70 @@ class LoopHost:
         try:
             yield
         except GeneratorExit:
-            end = now() + 2 * CLEANUP_TIMEOUT
-            while (self._client_tasks or self._is_turn_scheduled) and now() < end:  # noqa: ASYNC110 - nothing to await
-                await asyncio.sleep(0.002)
+            deadline = now() + 2 * CLEANUP_TIMEOUT
+            while (self._client_tasks or self._is_turn_scheduled) and now() < deadline:  # noqa: ASYNC110 - nothing to await
+                await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._shutdown_hook = None
 
     def _turn(self) -> None:
         """Let the engine process incoming replies and expired timers."""
         self._is_turn_scheduled = False
-        finished, requests, poller, pause, has_log_events = self._session.turn()
-        for request in requests:
-            self._call_client(request)
+        finished, client_calls, fd, delay, has_log_events = self._session.turn()
+
+        # Start the calls to custom clients. Once none are left, let the shutdown hook finish.
+        for client_call in client_calls:
+            self._call_client(client_call)
         if self._shutdown_hook and not self._client_tasks and not self._shutdown_hook.ag_running:
             _advance(self._shutdown_hook)
+
         if has_log_events:
             # Defer logging: a log handler may raise, and the results in `finished` must still reach their callers.
             asyncio.get_running_loop().call_soon(self._session.write_log)
-        if poller is not None and poller != self._watched_fd:
-            Context().run(self._watch, poller)
-        if pause is None and len(self._calls) > len(finished):
+
+        # Arrange for the next turn.
+        if fd is not None and fd != self._watched_fd:
+            Context().run(self._watch, fd)
+        if delay is None and len(self._calls) > len(finished):
             # A call is waiting for another thread, which cannot wake the loop if no file descriptor was available.
-            pause = MAX_TURN_INTERVAL
-        if pause is not None:
-            self._set_timer(pause)
-        for number, has_panicked in finished:
+            delay = MAX_TURN_INTERVAL
+        if delay is not None:
+            self._set_timer(delay)
+
+        # Wake the callers whose operations have finished.
+        for operation_id, has_panicked in finished:
             error = RuntimeError("the engine panicked; see stderr for details") if has_panicked else None
-            self._calls.pop(number).finish(error)
+            self._calls.pop(operation_id).finish(error)
         if not self._calls:
             self.close_if_idle()
 
-    def _watch(self, poller: int) -> None:
+    def _watch(self, fd: int) -> None:
+        """Run a turn whenever ``fd`` is readable."""
         try:
-            asyncio.get_running_loop().add_reader(poller, self._turn)
+            asyncio.get_running_loop().add_reader(fd, self._turn)
         except NotImplementedError:
-            self._thread = ref(WatchingThread(poller, self._turn))
-        self._watched_fd = poller
+            self._thread = ref(WatchingThread(fd, self._turn))
+        self._watched_fd = fd
 
-    def _set_timer(self, pause: float) -> None:
+    def _set_timer(self, delay: float) -> None:
         loop = asyncio.get_running_loop()
-        due = loop.time() + min(pause, MAX_TURN_INTERVAL)
+        deadline = loop.time() + min(delay, MAX_TURN_INTERVAL)
         # Keep an earlier timer: firing early costs one extra turn, which is cheaper than a new timer per operation.
-        if due < self._timer_deadline:
+        if deadline < self._timer_deadline:
             self._cancel_timer()
             timer = _Timer(self)
-            loop.call_at(due, timer.fire, context=Context())
-            self._timer_deadline, self._timer = due, ref(timer)
+            loop.call_at(deadline, timer.fire, context=Context())
+            self._timer = ref(timer)
+            self._timer_deadline = deadline
 
     def _cancel_timer(self) -> None:
-        if timer := self._timer and self._timer():
+        if self._timer and (timer := self._timer()):
             timer.host = None
-        self._timer_deadline, self._timer = math.inf, None
+        self._timer_deadline = math.inf
+        self._timer = None
 
     def _on_timer(self) -> None:
-        self._timer_deadline, self._timer = math.inf, None
+        self._timer_deadline = math.inf
+        self._timer = None
         self._turn()
 
 
@@ -261,18 +294,25 @@ class _Call:
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.cleaned_up: asyncio.Future[None] | None = None
         self.delegate: Delegate | None = delegate
-        self._host, self._operation = ref(host), operation
+        self._host = ref(host)
+        self._operation = operation
 
     def finish(self, error: Exception | None) -> None:
         """Wake the caller or, if the caller has left, release any lock that the operation acquired."""
-        if self.cleaned_up:
-            if (release := self._operation.cleanup()) and (host := self._host()):
+        if self.cleaned_up:  # the caller has left
+            release = self._operation.cleanup()
+            host = self._host()
+            if release and host:
                 host.start(release, self)  # calls this method again, with nothing left to clean up
             else:
                 self.cleaned_up.set_result(None)
-        elif error and not self.done.done():
+            return
+
+        if self.done.done():  # canceled or failed; the caller starts the cleanup when it resumes
+            return
+        if error:
             self.done.set_exception(error)
-        elif not self.done.done():
+        else:
             self.done.set_result(None)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from weakref import WeakMethod, finalize
 
+# Seconds between runs of the timer that keeps a `WatchingThread` alive. Any long duration works.
 KEEP_ALIVE_INTERVAL = 86_400.0
 
 
@@ -20,27 +21,33 @@ class WatchingThread:
 
     Args:
         fd: The file descriptor to watch.
-        ready: The callback to run in the loop. The thread resumes watching once the callback returns.
+        callback: The callback to run in the loop. The thread resumes watching once the callback returns.
     """
 
-    def __init__(self, fd: int, ready: Callable[[], None]) -> None:
-        self._ready = ready
-        self._near, far = socket.socketpair()
-        finalize(self, _close, self._near, os.getpid())
+    def __init__(self, fd: int, callback: Callable[[], None]) -> None:
+        self._callback = callback
+
+        # The loop writes a byte to this pair after each callback, and closes its end to stop the thread.
+        self._loop_socket, thread_socket = socket.socketpair()
+        finalize(self, _close, self._loop_socket, os.getpid())
         selector = selectors.DefaultSelector()
-        for each in (fd, far):
+        for each in (fd, thread_socket):
             selector.register(each, selectors.EVENT_READ)
+
         loop = asyncio.get_running_loop()
         self._keep_alive(loop)
         # Use a weak reference, so that the thread exits when this object is garbage-collected.
-        call = partial(loop.call_soon_threadsafe, call_if_alive, WeakMethod(self._on_ready))
-        threading.Thread(target=_watch, args=(selector, far, call), name="redlock-watch", daemon=True).start()
+        schedule = partial(loop.call_soon_threadsafe, call_if_alive, WeakMethod(self._on_readable))
+        thread = threading.Thread(
+            target=_watch, args=(selector, thread_socket, schedule), name="redlock-watch", daemon=True
+        )
+        thread.start()
 
-    def _on_ready(self) -> None:
+    def _on_readable(self) -> None:
         try:
-            self._ready()
+            self._callback()
         finally:
-            self._near.send(b".")
+            self._loop_socket.send(b".")
 
     def _keep_alive(self, loop: asyncio.AbstractEventLoop) -> None:
         """Keep this object alive with a recurring timer, because nothing else references it between callbacks."""
@@ -49,15 +56,15 @@ class WatchingThread:
     def stop(self) -> None:
         """Stop the thread. Must be called from the event loop."""
         self._timer.cancel()
-        self._ready = lambda: None
+        self._callback = lambda: None
 
 
-def _close(near: socket.socket, pid: int) -> None:
+def _close(loop_socket: socket.socket, pid: int) -> None:
     """Close the socket, except in a forked child, where the descriptor may now refer to another file."""
     if pid == os.getpid():
-        near.close()
+        loop_socket.close()
     else:
-        near.detach()
+        loop_socket.detach()
 
 
 def call_if_alive(method: WeakMethod[Callable[[], None]]) -> None:
@@ -66,11 +73,11 @@ def call_if_alive(method: WeakMethod[Callable[[], None]]) -> None:
         alive()
 
 
-def _watch(selector: selectors.BaseSelector, handled: socket.socket, call: Callable[[], object]) -> None:
+def _watch(selector: selectors.BaseSelector, thread_socket: socket.socket, schedule: Callable[[], object]) -> None:
     """Thread body: each time the descriptor is readable, schedule one callback and wait for the loop to run it."""
-    with handled, selector, contextlib.suppress(OSError):  # the host has disconnected
+    with thread_socket, selector, contextlib.suppress(OSError):  # the host has disconnected
         while selector.select():
             with contextlib.suppress(RuntimeError):  # the loop is closed
-                call()
-            if not handled.recv(1):
+                schedule()
+            if not thread_socket.recv(1):
                 return
