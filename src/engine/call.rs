@@ -1,4 +1,5 @@
-//! The state of one acquisition, and a single attempt: usually one round, and a few more after collisions.
+//! The state of one acquisition, and a single attempt: usually one round, and a few more after collisions. Callers
+//! collide if they split the votes, or choose the same permit of a semaphore.
 //!
 //! A call never waits out an outage silently. A warning is logged, once per outage, when a round fails for lack of a
 //! quorum or a quorum has been unresponsive for `STALL_WARNING_DELAY`.
@@ -8,6 +9,7 @@
 //! delay of their own.
 
 use std::pin::pin;
+use std::slice;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -17,7 +19,7 @@ use crate::clock::Instant;
 use crate::engine::pending_lock::RoundPlan;
 use crate::engine::request::{Cancel, Held, Request, Retry, Target, Vote, is_contended, lacks_fencing_quorum};
 use crate::engine::round::round;
-use crate::engine::{Masters, give_up, permits};
+use crate::engine::{Masters, permits};
 use crate::error::{Error, needs_delegate};
 use crate::master::Master;
 use crate::quorum;
@@ -39,6 +41,7 @@ pub enum AttemptResult {
 }
 
 impl AttemptResult {
+    /// Returns whether the call ends with this result.
     pub(super) const fn is_final(&self) -> bool {
         !matches!(self, Self::MayRetry)
     }
@@ -55,6 +58,8 @@ pub(super) struct AttemptPlan {
     pub(super) waiting_since: Option<Instant>,
     /// The deadline at which the attempt is cut short.
     pub(super) limit: Instant,
+    /// How many rounds may follow the first one after collisions.
+    pub(super) extra_rounds: usize,
 }
 
 impl AttemptPlan {
@@ -68,6 +73,7 @@ impl AttemptPlan {
             first_master: None,
             waiting_since: Some(now),
             limit: timeout_at.max(now.after(REPLY_TIMEOUT)),
+            extra_rounds: 0,
         }
     }
 }
@@ -94,7 +100,9 @@ impl Call {
     /// Creates the state of a call that starts now, and records the request's TTL with each master.
     #[must_use]
     pub fn new(masters: &Masters, request: &Request) -> Self {
-        masters.iter().for_each(|master| master.record_ttl(request.ttl_ms));
+        for master in masters.iter() {
+            master.record_ttl(request.ttl_ms);
+        }
         Self {
             start: masters.handle().now(),
             round_duration: Duration::ZERO,
@@ -127,72 +135,81 @@ impl Call {
         request: &Request,
         cancel: &mut Cancel,
     ) -> AttemptResult {
-        if !request.has_usable_ttl() {
-            give_up::warn_of_unusable_ttl(masters, request);
-            return AttemptResult::MayRetry;
-        }
-        let extra_rounds = match request.retry {
+        // A non-blocking attempt waits out a new stall, but fails fast in a known outage so that calls don't pile up.
+        let fails_fast = request.retry == Retry::Never && masters.needs_unresponsive(request.quorum);
+        let timeout_at = if fails_fast { self.start } else { request.timeout_at(self.start) };
+
+        let mut plan = AttemptPlan::with_full_timeout(masters.handle().now(), timeout_at);
+        plan.extra_rounds = match request.retry {
             Retry::Count(_) => 0,
             Retry::Until(_) => request.target.permits().len(),
             Retry::Never => request.target.permits().len() + MAX_SPLIT_RETRIES,
         };
-        // A non-blocking attempt waits out a new stall, but fails fast in a known outage so that calls don't pile up.
-        let fails_fast = request.retry == Retry::Never && masters.needs_unresponsive(request.quorum);
-        let timeout_at = if fails_fast { self.start } else { request.timeout_at(self.start) };
-        self.attempt(
-            masters,
-            request,
-            AttemptPlan::with_full_timeout(masters.handle().now(), timeout_at),
-            extra_rounds,
-            cancel,
-        )
-        .await
+        self.attempt(masters, request, plan, cancel).await
     }
 
-    /// Makes one attempt, with up to `extra_rounds` extra rounds after collisions.
+    /// Makes one attempt according to `plan`.
     pub(super) async fn attempt(
         &mut self,
         masters: &Masters,
         request: &Request,
-        mut next: AttemptPlan,
-        extra_rounds: usize,
+        mut plan: AttemptPlan,
         cancel: &mut Cancel,
     ) -> AttemptResult {
-        let mut tried = Vec::new();
-        for _ in 0..=extra_rounds {
-            let resources = match (&request.target, next.permit) {
-                (Target::All(_) | Target::Side(..), _) => request.target.names(),
-                (Target::Any(names), Some(permit)) => &names[permit..=permit],
-                (Target::Any(names), None) => {
-                    let end = select(masters.handle().sleep_until(next.limit), &mut *cancel);
-                    let Either::Left((permit, _)) = select(pin!(permits::choose(masters, request, &tried)), end).await
-                    else {
-                        let silence = vec![Err(Error::Timeout); masters.len()];
-                        return AttemptResult::Failed(self.votes.take().unwrap_or(silence));
-                    };
-                    let permit = match permit {
-                        Some(permit) => permit,
-                        // All permits are held, but only a vote shows whether failing masters have recovered.
-                        None if !is_contended(&masters.votes_from_health(), request.quorum) => 0,
-                        None => {
-                            self.votes = Some(masters.votes_from_health());
-                            break;
-                        }
-                    };
-                    next.first_master = next.first_master.filter(|_| tried.contains(&permit));
-                    tried.push(permit);
-                    &names[permit..=permit]
-                }
-            };
-            let result = self.run_round(masters, request, resources, next, cancel).await;
+        let resources = match (&request.target, plan.permit) {
+            (Target::All(_) | Target::Side(..), _) => request.target.names(),
+            (Target::Any(permits), Some(permit)) => slice::from_ref(&permits[permit]),
+            (Target::Any(_), None) => return self.attempt_any_permit(masters, request, plan, cancel).await,
+        };
+
+        for _ in 0..=plan.extra_rounds {
+            let result = self.run_round(masters, request, resources, plan, cancel).await;
             if result.is_final() {
                 return result;
             }
-            // Two callers can split the votes and then both release. Retry so that one of them wins.
-            if !self.is_contended(request) || !self.was_split() && tried.is_empty() {
+            let has_collided = self.is_contended(request) && self.was_split();
+            if !has_collided {
                 break;
             }
-            next.first_master = masters.first_master(request.target.resources(), request.quorum, 0);
+            // The callers that split the votes have all released. If they retry at the same master, one of them wins.
+            plan.first_master = masters.first_master(request.target.resources(), request.quorum, 0);
+        }
+        AttemptResult::MayRetry
+    }
+
+    /// Makes one attempt on a semaphore: chooses a free permit, and chooses again if another caller was faster.
+    async fn attempt_any_permit(
+        &mut self,
+        masters: &Masters,
+        request: &Request,
+        mut plan: AttemptPlan,
+        cancel: &mut Cancel,
+    ) -> AttemptResult {
+        let mut attempted = Vec::new();
+        for _ in 0..=plan.extra_rounds {
+            let permit = match choose_permit(masters, request, &attempted, plan.limit, cancel).await {
+                PermitChoice::Chosen(permit) => permit,
+                PermitChoice::AllHeld => {
+                    self.votes = Some(masters.votes_from_health());
+                    break;
+                }
+                PermitChoice::Interrupted => {
+                    let timeouts = vec![Err(Error::Timeout); masters.len()];
+                    return AttemptResult::Failed(self.votes.take().unwrap_or(timeouts));
+                }
+            };
+            // Starting with one master costs a round trip, which only pays off after a collision on the same permit.
+            if !attempted.contains(&permit) {
+                plan.first_master = None;
+            }
+            attempted.push(permit);
+
+            let resources = slice::from_ref(&request.target.permits()[permit]);
+            let result = self.run_round(masters, request, resources, plan, cancel).await;
+            if result.is_final() || !self.is_contended(request) {
+                return result;
+            }
+            plan.first_master = masters.first_master(request.target.resources(), request.quorum, 0);
         }
         AttemptResult::MayRetry
     }
@@ -203,70 +220,119 @@ impl Call {
         masters: &Masters,
         request: &Request,
         resources: &[Vec<u8>],
-        AttemptPlan { first_master, waiting_since, limit, .. }: AttemptPlan,
+        plan: AttemptPlan,
         cancel: &mut Cancel,
     ) -> AttemptResult {
-        let key = match &masters.delegate {
+        let custom_key = match &masters.delegate {
             Some(delegate) => match delegate.key().await {
                 Ok(key) => key,
                 Err(error) => return AttemptResult::Failed(vec![Err(error); masters.len()]),
             },
             None => None,
         };
-        let first_master = first_master.or_else(|| masters.first_master_if_all_needed(request));
+        let first_master = plan.first_master.or_else(|| masters.first_master_if_all_needed(request));
+
         loop {
-            let asked_at = masters.handle().now();
-            let stall_budget = STALL_TIMEOUT.saturating_sub(self.stalled_for);
+            let started_at = masters.handle().now();
+            let round_plan = RoundPlan {
+                resources,
+                custom_key: custom_key.as_deref(),
+                first_master,
+                waiting_since: plan.waiting_since,
+                limit: plan.limit,
+                stall_budget: STALL_TIMEOUT.saturating_sub(self.stalled_for),
+            };
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
-            let plan =
-                RoundPlan { resources, custom_key: key.as_deref(), first_master, waiting_since, limit, stall_budget };
-            let votes = match round(masters, request, plan, &mut self.highest_token, cancel).await {
+            let votes = match round(masters, request, round_plan, &mut self.highest_token, cancel).await {
                 Ok(held) => {
                     masters.record_votes(request, &[]);
                     return AttemptResult::Acquired(held);
                 }
-                // If the timeout cut this round short, the previous round's votes are more informative.
-                Err(votes) if masters.handle().now() >= limit => {
-                    return AttemptResult::Failed(self.votes.take().unwrap_or(votes));
-                }
                 Err(votes) => votes,
             };
+
+            // If the timeout cut this round short, the previous round's votes are more informative.
+            if masters.handle().now() >= plan.limit {
+                return AttemptResult::Failed(self.votes.take().unwrap_or(votes));
+            }
             masters.record_votes(request, &votes);
-            self.round_duration = masters.handle().now().since(asked_at);
-            self.stalled_for = if votes.contains(&Ok(Grant::Refused)) {
-                Duration::ZERO
-            } else {
-                self.stalled_for + self.round_duration
-            };
+            self.record_round_duration(masters.handle().now().since(started_at), &votes);
+            if cancel.is_terminated() {
+                return AttemptResult::Failed(votes);
+            }
+
             // A dropped connection is not a vote, so retry on the new connections. A custom lock value rules this out,
             // because each one is generated for a single round.
-            if !self.has_reconnected
-                && !cancel.is_terminated()
-                && key.is_none()
-                && failed_on_stale_connections(&votes, request.quorum)
-            {
+            let may_rerun = !self.has_reconnected && custom_key.is_none();
+            if may_rerun && failed_on_stale_connections(&votes, request.quorum) {
                 self.has_reconnected = true;
                 continue;
             }
-            if cancel.is_terminated() || is_retry_futile(&votes, request) {
+
+            if is_retry_futile(&votes, request) {
                 return AttemptResult::Failed(votes);
             }
-            // A denied `lock()` continues only to keep redlock-py's timing. The denial was already logged as an error.
-            if request.retry.allows_retries() && !is_denied(&votes, request.quorum) {
-                let votes: Vec<_> =
-                    masters.iter().zip(&votes).map(|(master, vote)| vote_for_warning(master, vote)).collect();
-                masters.warn_of_outage(request, &votes);
-            }
+            warn_if_retrying_in_outage(masters, request, &votes);
             self.votes = Some(votes);
             return AttemptResult::MayRetry;
         }
+    }
+
+    /// Records how long a failed round took. Unless a master refused the lock, that time counts as a stall.
+    fn record_round_duration(&mut self, duration: Duration, votes: &[Vote]) {
+        self.round_duration = duration;
+        if votes.contains(&Ok(Grant::Refused)) {
+            self.stalled_for = Duration::ZERO;
+        } else {
+            self.stalled_for += duration;
+        }
+    }
+}
+
+/// The result of [`choose_permit`].
+enum PermitChoice {
+    /// The index of the permit to request.
+    Chosen(usize),
+    /// No permit is free, so a round would be refused.
+    AllHeld,
+    /// The deadline passed or the caller canceled while the permits were being read.
+    Interrupted,
+}
+
+/// Chooses the permit for a semaphore's next round, unless `limit` passes or the caller cancels first.
+async fn choose_permit(
+    masters: &Masters,
+    request: &Request,
+    attempted: &[usize],
+    limit: Instant,
+    cancel: &mut Cancel,
+) -> PermitChoice {
+    let choosing = pin!(masters.handle().timeout_at(limit, permits::choose(masters, request, attempted)));
+    let Either::Left((Some(free_permit), _)) = select(choosing, cancel).await else {
+        return PermitChoice::Interrupted;
+    };
+    match free_permit {
+        Some(permit) => PermitChoice::Chosen(permit),
+        // All permits are held, but only a vote shows whether failing masters have recovered.
+        None if masters.has_known_outage(request.quorum) => PermitChoice::Chosen(0),
+        None => PermitChoice::AllHeld,
     }
 }
 
 /// Returns whether a failed round is final because a retry would fail the same way.
 fn is_retry_futile(votes: &[Vote], request: &Request) -> bool {
-    let is_hopeless = is_denied(votes, request.quorum) && !request.retries_if_denied;
-    is_hopeless || needs_delegate(votes) || lacks_fencing_quorum(votes, request.quorum)
+    let stops_on_denial = is_denied(votes, request.quorum) && !request.retries_if_denied;
+    stops_on_denial || needs_delegate(votes) || lacks_fencing_quorum(votes, request.quorum)
+}
+
+/// Logs a warning if the call will retry although `votes` show an outage.
+fn warn_if_retrying_in_outage(masters: &Masters, request: &Request, votes: &[Vote]) {
+    // A denied `lock()` continues only to keep redlock-py's timing. The denial was already logged as an error.
+    if !request.retry.allows_retries() || is_denied(votes, request.quorum) {
+        return;
+    }
+    let votes: Vec<_> = masters.iter().zip(votes).map(|(master, vote)| vote_for_warning(master, vote)).collect();
+    masters.warn_of_outage(request, &votes);
 }
 
 /// Returns the vote to report in a warning. A timeout counts only if the master has a known failure, because a short

@@ -1,16 +1,14 @@
 //! Sends a request to all masters in parallel, and collects replies until a quorum decides.
 
 use std::future::poll_fn;
-use std::pin::pin;
 use std::task::Poll;
 
-use futures_util::future::{BoxFuture, select};
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 
 use crate::error::Error;
 use crate::quorum::{self, Verdict};
-use crate::runtime::Sleep;
 
 /// One request to all masters, and the replies received so far.
 pub(super) struct Fanout<T> {
@@ -22,6 +20,7 @@ pub(super) struct Fanout<T> {
     /// Whether the verdict still waits for each master. Cleared when the master's reply is collected.
     awaited: Vec<bool>,
     pub(super) quorum: usize,
+    /// Returns whether a reply counts toward the quorum.
     agrees: fn(&T) -> bool,
 }
 
@@ -49,6 +48,7 @@ impl<T> Fanout<T> {
                         self.awaited[index] = false;
                     }
                     Poll::Ready(None) => break,
+                    // `is_enough` may also depend on what polling the requests did, such as writing a command.
                     Poll::Pending if is_enough(self) => break,
                     Poll::Pending => return Poll::Pending,
                 }
@@ -69,10 +69,9 @@ impl<T> Fanout<T> {
         self.collect_until(|_| false).await;
     }
 
-    /// Collects replies until the verdict no longer waits for any of `masters`, or until `timeout` elapses.
-    pub(super) async fn collect_from(&mut self, masters: &[usize], timeout: Sleep) {
-        let replied = self.collect_until(|fanout| !masters.iter().any(|&index| fanout.awaits(index)));
-        select(pin!(replied), timeout).await;
+    /// Collects replies until the verdict no longer waits for any of `masters`.
+    pub(super) async fn collect_from(&mut self, masters: &[usize]) {
+        self.collect_until(|fanout| !masters.iter().any(|&index| fanout.awaits(index))).await;
     }
 
     /// Returns whether the verdict still waits for the master at `index`.

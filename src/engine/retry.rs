@@ -19,6 +19,23 @@ use crate::timing::{MIN_RETRY_DELAY, REPLY_TIMEOUT};
 const ATTEMPTS_BEFORE_WARNING: u64 = 3;
 
 impl Call {
+    /// Makes one of `lock()`'s attempts.
+    ///
+    /// Like redlock-py, `lock()` accepts a TTL that is too short to ever be valid. Each attempt then fails without
+    /// contacting the masters. All other calls reject such a TTL before they reach the engine.
+    pub(super) async fn attempt_if_ttl_is_usable(
+        &mut self,
+        masters: &Masters,
+        request: &Request,
+        cancel: &mut Cancel,
+    ) -> AttemptResult {
+        if !request.has_usable_ttl() {
+            give_up::warn_of_unusable_ttl(masters, request);
+            return AttemptResult::MayRetry;
+        }
+        self.attempt_outside_queue(masters, request, cancel).await
+    }
+
     /// Continues after a failed first attempt, until the lock is acquired or the call has made `attempts` in all.
     pub(super) async fn sleep_and_retry(
         mut self,
@@ -30,27 +47,30 @@ impl Call {
         let _retrying = masters.contention.retrying.enter();
         let delay = request.retry_delay.max(MIN_RETRY_DELAY);
         let mut previous_jitter = Duration::ZERO;
-        for attempt in 1..=attempts {
-            let is_last = attempt == attempts;
-            // Each pause makes up for the jitter of the previous one, so that the total time stays the same.
+
+        for failed_attempts in 1..=attempts {
+            let is_last = failed_attempts == attempts;
+
+            // Each delay makes up for the jitter of the previous one, so that the total time stays the same.
             let next_delay = if is_last { Duration::ZERO } else { delay };
             let jitter = self.jitter(masters, next_delay);
-            let end = masters.handle().now().after(delay).after(jitter).before(previous_jitter);
+            let retry_at = masters.handle().now().after(delay).after(jitter).before(previous_jitter);
             previous_jitter = jitter;
-            masters.back_off(end, end, &mut cancel).await;
-
+            masters.back_off(retry_at, retry_at, &mut cancel).await;
             if cancel.is_terminated() {
                 break;
             }
+
             let votes = self.votes.as_deref().unwrap_or_default();
-            if is_last || attempt >= ATTEMPTS_BEFORE_WARNING {
+            if is_last || failed_attempts >= ATTEMPTS_BEFORE_WARNING {
                 give_up::warn_if_too_slow(masters, request, votes);
             }
             if is_last {
                 give_up::log_if_outage(masters, request, votes);
                 break;
             }
-            match self.attempt_outside_queue(masters, request, &mut cancel).await {
+
+            match self.attempt_if_ttl_is_usable(masters, request, &mut cancel).await {
                 AttemptResult::Acquired(held) => return Ok(held),
                 AttemptResult::Failed(votes) => return Err(votes),
                 AttemptResult::MayRetry => {}
