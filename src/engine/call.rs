@@ -224,7 +224,7 @@ impl Call {
         cancel: &mut Cancel,
     ) -> AttemptResult {
         let custom_key = match &masters.delegate {
-            Some(delegate) => match delegate.key().await {
+            Some(delegate) => match delegate.generate_value().await {
                 Ok(key) => key,
                 Err(error) => return AttemptResult::Failed(vec![Err(error); masters.len()]),
             },

@@ -15,12 +15,14 @@ use crate::error::Error;
 /// masters.
 pub trait Delegate: Debug + Send + Sync {
     /// Sends `command` to the master at index `master`. Commands for the same lock name must run in order. Returns
-    /// `None` if the delegate does not support the command.
+    /// `None` if the delegate does not support the command. `python/client_command.rs` lists the supported ones.
     fn call(&self, master: usize, command: &Cmd) -> Option<BoxFuture<'static, Result<Value, Error>>>;
 
     /// Generates the lock value for the next round, or returns `None` to let the engine generate one.
-    fn key(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>>;
+    fn generate_value(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>>;
 
-    /// Lets masters with a virtual clock skip a delay of between `least` and `most`. Returns the duration skipped.
-    fn skip(&self, least: Duration, most: Duration) -> BoxFuture<'static, Duration>;
+    /// Starts a retry delay of `shortest`, and returns the duration skipped. The engine waits for whatever remains.
+    ///
+    /// The delegate may do the sleeping itself. With a virtual clock, it may skip as far ahead as `longest`.
+    fn start_delay(&self, shortest: Duration, longest: Duration) -> BoxFuture<'static, Duration>;
 }

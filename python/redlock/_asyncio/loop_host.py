@@ -51,7 +51,8 @@ class LoopHost:
         # Calls to custom clients.
         self._client_tasks: set[asyncio.Task[None]] = set()
         self._shutdown_hook: AsyncGeneratorType[None, None] | None = None  # see `_drain_at_shutdown`
-        self._client_slots: WeakValueDictionary[int, asyncio.Semaphore] = WeakValueDictionary()  # by server index
+        # By server index, or under `None` for the requests that need no server.
+        self._client_slots: WeakValueDictionary[int | None, asyncio.Semaphore] = WeakValueDictionary()
 
         # What triggers the next turn.
         self._is_turn_scheduled = False
@@ -156,7 +157,7 @@ class LoopHost:
 
         async def send() -> None:
             async with slots:
-                request.reply(await call.delegate.call(request))
+                request.reply(await call.delegate.respond_async(request.request))
 
         def end(task: asyncio.Task[None]) -> None:
             timer.cancel()
@@ -166,12 +167,12 @@ class LoopHost:
             if (
                 task.cancelled()
                 and timeout > CLEANUP_TIMEOUT
-                and (now() < deadline - CLEANUP_TIMEOUT or request.kind == "release")
+                and (now() < deadline - CLEANUP_TIMEOUT or request.is_release)
             ):
                 self._call_client(request, CLEANUP_TIMEOUT)
                 return
             error = None if task.cancelled() else task.exception()
-            if error and request.kind != "release" and not call.done.done():
+            if error and not request.is_release and not call.done.done():
                 call.done.set_exception(error)
             request.reply(error or TimeoutError("no answer"))  # only the first reply counts
             self._schedule_turn()

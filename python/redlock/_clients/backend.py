@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 from typing import Any, Protocol
 
-from redlock._redlock import Counters, now
+from redlock._redlock import ClientCommand, Counters, now
 
 
 class Backend(Protocol):
@@ -32,9 +32,7 @@ class Backend(Protocol):
     def register_manager(self, counters: Counters, prefix: bytes, /) -> None:
         """Record that the manager identified by ``counters`` is about to run an operation."""
 
-    def run_fencing_script(
-        self, client: Any, name: Any, value: Any, script: str, keys: list[bytes], numbers: list[int], /
-    ) -> object:
+    def run_fencing_script(self, client: Any, command: ClientCommand.Fence, name: Any, value: Any, /) -> object:
         """Run a fencing script on one server. ``name`` and ``value`` are the caller's original objects."""
 
     def start_delay(self, shortest: float, longest: float, /, *, may_sleep: bool) -> float:
@@ -60,11 +58,13 @@ class ClientBackend:
     def register_manager(self, _counters: Counters, _prefix: bytes, /) -> None:
         """Do nothing: Redis servers don't need to know their managers."""
 
-    def run_fencing_script(
-        self, client: Any, _name: Any, value: Any, script: str, keys: list[bytes], numbers: list[int], /
-    ) -> object:
+    def run_fencing_script(self, client: Any, command: ClientCommand.Fence, _name: Any, value: Any, /) -> object:
         """Send the script. Only a native server that fell back to redis-py after a TLS handshake gets here."""
-        return client.eval(script, len(keys), *keys, value, *numbers)
+        if command.ttl_ms is None:
+            arguments = [value, command.token, command.fence_ttl_ms]
+        else:
+            arguments = [value, command.ttl_ms, command.token, command.fence_ttl_ms]
+        return client.eval(command.script, len(command.keys), *command.keys, *arguments)
 
     def start_delay(self, shortest: float, _longest: float, /, *, may_sleep: bool) -> float:
         """Call ``time.sleep`` as redlock-py does, because tests patch that function to skip the delay."""
