@@ -1,11 +1,11 @@
-"""Derives an engine endpoint from a redis-py client, or the reason why the client must be delegated to."""
+"""Derives an engine endpoint from a redis-py client, or the reason why the engine cannot replace the client."""
 
 import functools
 import re
 import socket
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import redis
 
@@ -16,6 +16,7 @@ from redlock._clients.redis_py.introspection import (
     PATCHABLE_METHODS,
     is_async_client,
     is_library_class,
+    is_library_instance,
     is_library_method,
     is_unbound,
 )
@@ -42,9 +43,11 @@ _COMMAND_ATTRIBUTES = frozenset({
     "on_connect", "connection_pool", "__getattribute__",
 })  # fmt: skip
 
-# Any other invalid port raises instead of being logged, because it may be a misplaced password.
+# The ports that result from an unset variable. Any other invalid port raises instead of being logged, because it may be
+# a misplaced password.
 _UNSET_PORT = re.compile(r"|0|None|\$\{\w+\}")
 
+# The names of the keepalive options that the engine supports, by their number on this platform.
 _TCP_OPTIONS = {
     getattr(socket, option): option
     for option in ("TCP_KEEPIDLE", "TCP_KEEPALIVE", "TCP_KEEPINTVL", "TCP_KEEPCNT", "TCP_USER_TIMEOUT")
@@ -52,7 +55,7 @@ _TCP_OPTIONS = {
 }
 
 
-def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endpoint | Delegation:
+def endpoint_of(client: SupportsSetEval, async_item: Item | None = None) -> Endpoint | Delegation:
     """Return the endpoint for a redis-py client, or the reason why the engine cannot replace the client.
 
     For an asyncio manager, ``async_item`` is the connection list item from which the client was created.
@@ -60,14 +63,13 @@ def endpoint_of(server: SupportsSetEval, async_item: Item | None = None) -> Endp
     Raises:
         Warning: the client's settings are invalid.
     """
-    if is_unbound(server) or _lacks_address(live_settings(server)):
+    if is_unbound(client) or _lacks_address(live_settings(client)):
         return UNCONFIGURED
     try:
-        connection = _create_connection(server)
-        read = functools.partial(
-            _native_endpoint, server, has_fallback=async_item is None or can_create_async_client(async_item)
-        )
-        return call_with_redacted_errors(read, connection, secrets_of(vars(connection)))
+        connection = _create_connection(client)
+        has_fallback = async_item is None or can_create_async_client(async_item)
+        to_endpoint = functools.partial(_native_endpoint, client, has_fallback=has_fallback)
+        return call_with_redacted_errors(to_endpoint, connection, secrets_of(vars(connection)))
     except NotNativeError as error:
         return error.delegation
 
@@ -79,101 +81,152 @@ def _lacks_address(settings: object) -> bool:
     return settings.get("host") == "" or bool(_UNSET_PORT.fullmatch(str(settings.get("port", 6379))))
 
 
-def delegated_endpoint(server: object) -> Endpoint:
+def delegated_endpoint(client: object) -> Endpoint:
     """Return the endpoint for a delegated client."""
-    if is_unbound(server):
-        return Endpoint.delegated(type(server).__qualname__, None)
-    settings: object = live_settings(server)  # on a mock, this can be any object
-    return Endpoint.delegated(name_of(server), settings.get("socket_timeout") if isinstance(settings, dict) else None)
+    if is_unbound(client):
+        return Endpoint.delegated(type(client).__qualname__, None)
+    settings: object = live_settings(client)  # on a mock, this can be any object
+    timeout = settings.get("socket_timeout") if isinstance(settings, dict) else None
+    return Endpoint.delegated(name_of(client), timeout)
 
 
-def name_of(server: object) -> str:
+def name_of(client: object) -> str:
     """Return a server's name for logs: the address and database if known, and never any credentials."""
-    if isinstance(server, ClientWithBackend):
-        return server.name
-    pool: Any = getattr(server, "connection_pool", None)
+    if isinstance(client, ClientWithBackend):
+        return client.name
+    pool: Any = getattr(client, "connection_pool", None)
     settings = getattr(pool, "connection_kwargs", None)
     if not isinstance(settings, Mapping):
-        return type(server).__qualname__
+        return type(client).__qualname__
     if hasattr(pool, "service_name"):
         return f"sentinel({pool.service_name})/{settings.get('db') or 0}"
-    place = settings.get("path") or f"{settings.get('host', 'localhost')}:{settings.get('port', 6379)}"
-    return f"{place}/{settings.get('db') or 0}"
+    address = settings.get("path") or f"{settings.get('host', 'localhost')}:{settings.get('port', 6379)}"
+    return f"{address}/{settings.get('db') or 0}"
 
 
-def _create_connection(server: Any) -> Connection:
+def _create_connection(client: Any) -> Connection:
     """Return an unopened synchronous connection with the client's settings and the client library's defaults.
 
     Raises:
         NotNativeError: a command would run user code, or the engine does not support a setting.
     """
-    own, is_async = type(server), is_async_client(server)
-    overridden = {
-        name for base in own.__mro__[:-1] if not is_library_class(base) for name in vars(base)
-    } & _COMMAND_ATTRIBUTES
-    if overridden or not any(map(is_library_class, own.__mro__)):
-        raise NotNativeError(f"custom client class {own.__module__}.{own.__qualname__}")
-    connection_class, settings = connection_settings(server)
+    is_async = is_async_client(client)
+    _check_client_class(client)
+
+    connection_class, all_settings = connection_settings(client)
     # Omit the local settings, because redis-py warns about some of them.
-    settings = {option: value for option, value in settings.items() if option not in LOCAL_SETTINGS}
-    connection = call_with_redacted_errors(
-        lambda connection_class: connection_class(**settings), connection_class, secrets_of(settings)
-    )
-    for option, value in settings.items():
-        if not is_supported(option, value):
-            raise NotNativeError(f"unsupported setting {option}", is_setting=True)
-    if single := vars(server).get("connection"):  # with `single_connection_client`, commands bypass the pool
-        address = settings.keys() & {"host", "port", "path", "db"}
-        if any(getattr(single, name, None) != getattr(connection, name) for name in address):
-            raise NotNativeError("the client's connection does not belong to its pool", is_setting=True)
+    settings = {name: value for name, value in all_settings.items() if name not in LOCAL_SETTINGS}
+    connection = call_with_redacted_errors(lambda cls: cls(**settings), connection_class, secrets_of(settings))
+
+    for name, value in settings.items():
+        if not is_supported(name, value):
+            raise NotNativeError(f"unsupported setting {name}", is_setting=True)
+    _check_single_connection(client, connection, settings)
+
     if not is_async:
         return connection
-    twin = getattr(sys.modules[connection_class.__module__.replace(".asyncio", "")], connection_class.__name__)
-    return twin(**{option: settings[option] for option in settings.keys() & SUPPORTED_SETTINGS})
+    # An asyncio connection stores its settings under other names, so use the synchronous class of the same name.
+    sync_module = sys.modules[connection_class.__module__.replace(".asyncio", "")]
+    sync_class = getattr(sync_module, connection_class.__name__)
+    return sync_class(**{name: settings[name] for name in settings.keys() & SUPPORTED_SETTINGS})
 
 
-def _native_endpoint(server: Any, connection: Connection, *, has_fallback: bool) -> Endpoint:
-    username, password = _setting_as_text(connection.username), _setting_as_text(connection.password)
-    provider = connection.credential_provider and SharedProvider.of(connection.credential_provider)
-    current_login = provider.wait_for_credentials if provider else functools.partial(_login_in, live_settings(server))
+def _check_client_class(client: object) -> None:
+    """Raise :class:`NotNativeError` unless the client's class sends commands exactly as redis-py does."""
+    cls = type(client)
+    custom_classes = [base for base in cls.__mro__[:-1] if not is_library_class(base)]  # the last one is `object`
+    custom_attributes = {name for base in custom_classes for name in vars(base)}
+    if custom_attributes & _COMMAND_ATTRIBUTES or not is_library_instance(client):
+        raise NotNativeError(f"custom client class {cls.__module__}.{cls.__qualname__}")
+
+
+def _check_single_connection(client: object, pool_connection: Connection, settings: Mapping[str, Any]) -> None:
+    """Raise :class:`NotNativeError` if a ``single_connection_client`` uses a different address than its pool."""
+    single_connection = vars(client).get("connection")
+    if not single_connection:
+        return
+    for name in settings.keys() & {"host", "port", "path", "db"}:
+        if getattr(single_connection, name, None) != getattr(pool_connection, name):
+            raise NotNativeError("the client's connection does not belong to its pool", is_setting=True)
+
+
+def _native_endpoint(client: Any, connection: Connection, *, has_fallback: bool) -> Endpoint:
+    """Return an endpoint with the settings of ``connection``, which was created from ``client``."""
+    username = _setting_as_text(connection.username)
+    password = _setting_as_text(connection.password)
+    if username and not password:
+        password = ""  # as redis-py sends it
+
+    provider = connection.credential_provider
+    if provider:
+        provider = SharedProvider.of(provider)
+        credentials = functools.partial(_fetch_login, provider.get_credentials)
+        get_current_login = provider.wait_for_credentials
+    else:
+        credentials = None
+        get_current_login = functools.partial(_login_in, live_settings(client))
+
     tls = tls_settings(connection)
+    if tls:
+        tls["has_fallback"] = has_fallback
+
     return Endpoint(
-        **_address_arguments(server, connection),
+        **_address_arguments(client, connection),
         db=int(connection.db or 0),
         username=username,
-        password=password or ("" if username else None),  # redis-py sends an empty password in this case
-        credentials=functools.partial(_fetch_login, provider.get_credentials) if provider else None,
-        current_login=functools.partial(_fetch_login, current_login),
+        password=password,
+        credentials=credentials,
+        current_login=functools.partial(_fetch_login, get_current_login),
         credentials_id=id(provider),
         client_name=_setting_as_text(connection.client_name),
-        protocol=connection.protocol if _has_chosen_protocol(server, connection) else None,
+        protocol=connection.protocol if _has_chosen_protocol(client, connection) else None,
         # A timeout of 0 counts as unset.
         socket_timeout=_chosen_timeout("socket_timeout", connection) or None,
         socket_connect_timeout=_chosen_timeout("socket_connect_timeout", connection) or None,
         health_check_interval=connection.health_check_interval or None,
-        tls=tls and {**tls, "has_fallback": has_fallback},
-        max_connections=_max_connections(server),
+        tls=tls,
+        max_connections=_max_connections(client),
     )
 
 
-def _address_arguments(server: Any, connection: Connection) -> dict[str, Any]:
+def _address_arguments(client: Any, connection: Connection) -> dict[str, Any]:
+    """Return the endpoint arguments that say where to connect and, for TCP, how to use keepalive."""
     if hasattr(connection, "path"):
         return {"path": connection.path}
+
+    keepalive = _keepalive_arguments(connection)
+    if nodes := getattr(client, "nodes_manager", None):
+        address = _cluster_arguments(nodes)
+    elif hasattr(client.connection_pool, "sentinel_manager"):
+        address = _sentinel_arguments(client.connection_pool, connection)
+    else:
+        address = {"host": "localhost" if connection.host is None else connection.host, "port": connection.port}
+    return address | keepalive
+
+
+def _keepalive_arguments(connection: Connection) -> dict[str, Any]:
     options = dict(connection.socket_keepalive_options) if connection.socket_keepalive else {}
-    if not all(name in _TCP_OPTIONS and isinstance(value, int) for name, value in options.items()):
+    if not all(number in _TCP_OPTIONS and isinstance(value, int) for number, value in options.items()):
         raise NotNativeError("unsupported setting socket_keepalive_options", is_setting=True)
-    where = {"host": "localhost" if connection.host is None else connection.host, "port": connection.port}
-    if nodes := getattr(server, "nodes_manager", None):
-        known = (nodes.startup_nodes | nodes.nodes_cache).values()
-        first, *others = sorted((node.server_type == "replica", node.host, int(node.port)) for node in known)
-        where = {"host": first[1], "port": first[2], "seeds": [node[1:] for node in others]}
-    elif hasattr(server.connection_pool, "sentinel_manager"):
-        where = _sentinel_arguments(server.connection_pool, connection)
     return {
-        **where,
         "socket_keepalive": bool(connection.socket_keepalive),
         "socket_keepalive_options": {_TCP_OPTIONS[number]: value for number, value in options.items()} or None,
     }
+
+
+class _ClusterNode(NamedTuple):
+    """A node of a cluster. Masters sort before replicas."""
+
+    is_replica: bool
+    host: str
+    port: int
+
+
+def _cluster_arguments(nodes: Any) -> dict[str, Any]:
+    """Return the endpoint arguments for a cluster: one node as the address, and the other known nodes as seeds."""
+    known = (nodes.startup_nodes | nodes.nodes_cache).values()
+    first, *others = sorted(_ClusterNode(node.server_type == "replica", node.host, int(node.port)) for node in known)
+    return {"host": first.host, "port": first.port, "seeds": [(node.host, node.port) for node in others]}
 
 
 def _sentinel_arguments(pool: Any, master: Connection) -> dict[str, Any]:
@@ -183,13 +236,16 @@ def _sentinel_arguments(pool: Any, master: Connection) -> dict[str, Any]:
         raise NotNativeError("custom Sentinel discovery")
     if manager.min_other_sentinels or getattr(manager, "_force_master_ip", None):
         raise NotNativeError("unsupported setting min_other_sentinels or force_master_ip", is_setting=True)
-    sentinels = [_create_connection(each) for each in manager.sentinels]
-    logins = {(_setting_as_text(each.username), _setting_as_text(each.password)) for each in sentinels}
+
     # The engine uses one set of credentials for all sentinels, and the master's TLS settings.
-    if len(logins) != 1 or any(
-        each.credential_provider or tls_settings(each) != tls_settings(master) for each in sentinels
-    ):
+    sentinels = [_create_connection(client) for client in manager.sentinels]
+    logins = {(_setting_as_text(each.username), _setting_as_text(each.password)) for each in sentinels}
+    are_uniform = len(logins) == 1 and all(
+        not each.credential_provider and tls_settings(each) == tls_settings(master) for each in sentinels
+    )
+    if not are_uniform:
         raise NotNativeError("unsupported setting sentinel_kwargs", is_setting=True)
+
     username, password = logins.pop()
     return {
         "service": pool.service_name,
@@ -199,15 +255,20 @@ def _sentinel_arguments(pool: Any, master: Connection) -> dict[str, Any]:
     }
 
 
-def _has_chosen_protocol(server: Any, connection: Connection) -> bool:
+def _has_chosen_protocol(client: Any, connection: Connection) -> bool:
     """Return whether the caller chose RESP2 or RESP3. If not, the engine tries RESP3, which client tracking needs.
 
     Before redis-py 8, ``Redis(protocol=2)`` is indistinguishable from ``Redis()``, so it does not count as a choice.
     """
-    settings, library = connection_settings(server)[1], sys.modules[type(connection).__module__.partition(".")[0]]
-    client_class = getattr(library.client, library.__name__.title())  # tests often mock the alias `redis.Redis`
+    settings = connection_settings(client).kwargs
+    library_name = type(connection).__module__.partition(".")[0]
+    library = sys.modules[library_name]
+    # `redis.client.Redis` or `valkey.client.Valkey`. Tests often mock the alias `redis.Redis`.
+    client_class = getattr(library.client, library.__name__.title())
+
     # `Redis()` copies all of its defaults into the settings. A pool or a URL only has what the caller wrote.
-    default = _argument_default(client_class, "protocol") if "encoding_errors" in settings else None
+    includes_defaults = "encoding_errors" in settings
+    default = _argument_default(client_class, "protocol") if includes_defaults else None
     return bool(settings.get("protocol", default) != default)
 
 
@@ -218,18 +279,18 @@ def _chosen_timeout(name: str, connection: Connection) -> float | None:
 
 
 @functools.cache
-def _argument_default(connection_class: Any, name: str) -> object:
+def _argument_default(cls: Any, name: str) -> object:
     """Return the default value of a constructor argument."""
-    parameter = parameters_of(connection_class.__init__).get(name)  # missing if a test has mocked the class
+    parameter = parameters_of(cls.__init__).get(name)  # missing if a test has mocked the class
     return parameter.default if parameter else None
 
 
-def _max_connections(server: Any) -> int | None:
+def _max_connections(client: Any) -> int | None:
     """Return the size limit of a client's connection pool. For a cluster client, the limit is per node."""
-    if nodes := getattr(server, "nodes_manager", None):
-        limit = server.connection_kwargs.get("max_connections") if is_async_client(server) else None
+    if nodes := getattr(client, "nodes_manager", None):
+        limit = client.connection_kwargs.get("max_connections") if is_async_client(client) else None
         return limit or _max_connections(default_node_client(nodes))
-    return getattr(getattr(server, "connection_pool", None), "max_connections", None)
+    return getattr(getattr(client, "connection_pool", None), "max_connections", None)
 
 
 def _login_in(settings: Mapping[str, Any]) -> tuple[object, object]:
@@ -237,13 +298,15 @@ def _login_in(settings: Mapping[str, Any]) -> tuple[object, object]:
 
 
 def _fetch_login(get_login: Callable[[], Any], report: Callable[[str | None, str | None, str | None], None]) -> None:
-    """Fetch the credentials for a new connection, and pass them to the ``report`` callback.
+    """Fetch the credentials for a new connection, and call ``report(username, password, error)``.
 
     If the provider raises, only the exception type is reported, because the message may contain secrets.
     """
     try:
         login = get_login()
-        username, password = map(_setting_as_text, (None, *login) if len(login) == 1 else login)
+        if len(login) == 1:  # only a password
+            login = (None, *login)
+        username, password = map(_setting_as_text, login)
     except BaseException as error:  # noqa: BLE001 - nothing else in this thread would handle it
         report(None, None, f"the credential provider raised {type(error).__qualname__}")
     else:

@@ -31,8 +31,9 @@ class SharedProvider:
     @staticmethod
     def of(provider: Any) -> "SharedProvider":
         """Return the unique proxy for ``provider``, so that managers with the same provider share connections."""
-        is_shared = isinstance(provider, SharedProvider)
-        return provider if is_shared else _SHARED.setdefault(id(provider), SharedProvider(provider))
+        if isinstance(provider, SharedProvider):
+            return provider
+        return _SHARED.setdefault(id(provider), SharedProvider(provider))
 
     def get_credentials(self) -> Any:
         """Call the provider in the current thread, or in the event loop if the provider is async-only."""
@@ -40,11 +41,15 @@ class SharedProvider:
         with contextlib.suppress(NotImplementedError):
             if hasattr(provider, "get_credentials"):
                 return provider.get_credentials()
+
         if not (self.loop and self.loop.is_running()):
             return asyncio.run(self.get_credentials_async())
-        request = self._last_request = asyncio.run_coroutine_threadsafe(self.get_credentials_async(), self.loop)
+
+        request = asyncio.run_coroutine_threadsafe(self.get_credentials_async(), self.loop)
+        self._last_request = request
+        timeout = LOOP_TIMEOUT if self._last_credentials else None
         try:
-            return request.result(LOOP_TIMEOUT if self._last_credentials else None)
+            return request.result(timeout)
         except concurrent.futures.TimeoutError:
             return self._last_credentials
 
@@ -73,4 +78,5 @@ class SharedProvider:
         return provider
 
 
+# The proxies, by the `id` of their provider.
 _SHARED: WeakValueDictionary[int, SharedProvider] = WeakValueDictionary()

@@ -26,28 +26,47 @@ def is_pristine() -> bool:
     """Return whether redis-py's functions for parsing a URL or a dict are all unpatched."""
     if not hasattr(redis, "client"):  # a stub module
         return False
-    return redis_module().StrictRedis is redis.client.Redis and all(
-        map(is_library_method, _get_parsing_functions(redis))
-    )
+    if redis_module().StrictRedis is not redis.client.Redis:
+        return False
+    return all(map(is_library_method, _get_parsing_functions(redis)))
 
 
 def pristine_client(item: Item) -> Any:
     """Create a real client for an item that was parsed before a test patched ``redis.StrictRedis``."""
-    kind, pools = redis.client.Redis, redis.connection.ConnectionPool
-    made: Any = client(item, kind, lambda url: kind(connection_pool=pools.from_url(url)))
+    client_class = redis.client.Redis
+    pool_class = redis.connection.ConnectionPool
+    made: Any = client(item, client_class, lambda url: client_class(connection_pool=pool_class.from_url(url)))
     made.auto_close_connection_pool = True  # as `from_url` does
     return made
 
 
-def method_snapshot(servers: Collection[Any]) -> Snapshot | None:
+def method_snapshot(clients: Collection[Any]) -> Snapshot | None:
     """Return a snapshot of the patchable methods on these clients and their classes, or ``None`` if any is patched."""
-    clients: set[type] = {type(each) for each in servers} or {redis.client.Redis}
-    connections = {connection_settings(each)[0] for each in servers} or {redis.connection.Connection}
-    shared = [(kind, name, getattr(kind, name)) for kind in clients for name in PATCHABLE_METHODS]
-    shared += [(kind, "connect", kind.connect) for kind in connections]
-    own = [(vars(each), name, vars(each).get(name)) for each in servers for name in PATCHABLE_METHODS]
-    is_unpatched = all(is_library_method(method) for _, _, method in shared) and all(
-        method is None or (name == "execute_command" and is_library_method(method)) for _, name, method in own
-    )
-    is_redirected = any(getattr(each.execute_command, "__self__", each) is not each for each in servers)
-    return (*shared, *own) if is_unpatched and not is_redirected else None
+    # Without clients, watch the classes that plain URLs and dicts would use.
+    client_classes: set[type] = {type(each) for each in clients} or {redis.client.Redis}
+    connection_classes = {connection_settings(each).connection_class for each in clients} or {
+        redis.connection.Connection
+    }
+
+    on_classes = [(cls, name, getattr(cls, name)) for cls in client_classes for name in PATCHABLE_METHODS]
+    on_classes += [(cls, "connect", cls.connect) for cls in connection_classes]
+    on_instances = [(vars(each), name, vars(each).get(name)) for each in clients for name in PATCHABLE_METHODS]
+
+    if not all(is_library_method(method) for _, _, method in on_classes):
+        return None
+    if any(_is_instance_patch(name, method) for _, name, method in on_instances):
+        return None
+    if any(map(_sends_through_other_client, clients)):
+        return None
+    return (*on_classes, *on_instances)
+
+
+def _is_instance_patch(name: str, method: object) -> bool:
+    """Return whether an entry in a client's ``__dict__`` is a patch. Tracers may wrap ``execute_command`` there."""
+    if method is None:
+        return False
+    return name != "execute_command" or not is_library_method(method)
+
+
+def _sends_through_other_client(client: Any) -> bool:
+    return getattr(client.execute_command, "__self__", client) is not client

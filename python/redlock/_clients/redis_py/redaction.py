@@ -12,7 +12,7 @@ from redlock._clients.redis_py.settings import SUPPORTED_SETTINGS, NotNativeErro
 S = TypeVar("S")
 T = TypeVar("T")
 
-_QUOTED = re.compile(r"""(?<!\w)(['"])(.*)\1(?!\w)""", re.DOTALL)
+_QUOTED = re.compile(r"""(?<!\w)(['"])(?P<text>.*)\1(?!\w)""", re.DOTALL)
 
 
 def call_with_redacted_errors(function: Callable[[S], T], source: S, secrets: set[str]) -> T:
@@ -24,44 +24,65 @@ def call_with_redacted_errors(function: Callable[[S], T], source: S, secrets: se
     except Exception as error:  # noqa: BLE001 - redlock-py's contract
         text = str(error)
         if type(error) is ValueError and isinstance(source, (str, bytes)):
-            # Any part of a malformed URL may be a password, so mask all quoted text except option names.
-            options = redis.connection.URL_QUERY_ARGUMENT_PARSERS
-            text = _QUOTED.sub(lambda found: found[0] if found[2] in options else "***", text)
+            text = _mask_url_parts(text)
     # Raise outside the `except` block, so that the original error, which may quote a password, is not chained.
     raise Warning(_mask_secrets(text, secrets))
 
 
-def error_text(server: Any, error: Exception) -> str:
+def error_text(client: Any, error: Exception) -> str:
     """Return a client error's message without the password, which a server may echo in reply to ``AUTH``."""
     if type(error).__name__ == "AuthenticationError":
         return "authentication failed: the password was not accepted"
-    return _mask_secrets(str(error).partition(", with args beginning with")[0], secrets_of(live_settings(server)))
+    without_arguments = str(error).partition(", with args beginning with")[0]
+    return _mask_secrets(without_arguments, secrets_of(live_settings(client)))
+
+
+def _mask_url_parts(text: str) -> str:
+    """Mask all quoted text except option names, because any part of a malformed URL may be a password."""
+    option_names = redis.connection.URL_QUERY_ARGUMENT_PARSERS
+    return _QUOTED.sub(lambda quoted: quoted[0] if quoted["text"] in option_names else "***", text)
 
 
 def _mask_secrets(text: str, secrets: set[str]) -> str:
-    for secret in sorted(secrets, key=len, reverse=True):
+    for secret in sorted(secrets, key=len, reverse=True):  # longest first, because one may contain another
         text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "***", text)
     return text
 
 
 def secrets_of(item: object) -> set[str]:
-    """Return the strings to mask in errors: passwords, and the parts of a URL's userinfo, which urllib may quote."""
+    """Return the strings to mask in errors about a URL or a mapping of settings."""
     if isinstance(item, bytes):
         item = item.decode(errors="replace")
     if isinstance(item, str):
-        rest = item.partition("://")[2]
-        login = rest.rpartition("@")[0] or (rest if rest.startswith(":") else "")
-        pieces = re.split(r"[:/?#@&=\s\[\]]", login) + re.split(
-            "[:/?#@]", re.sub("[\t\r\n]", "", login)
-        )  # as urllib sees it
-        return {piece for text in pieces for piece in (text, unquote(text)) if piece}
+        return _secrets_in_url(item)
     if isinstance(item, Mapping):
-        # If a password contains a question mark, redis-py parses the rest of the userinfo as an option.
-        misread = {
-            str(name) for name, value in item.items() if isinstance(value, str) and "@" in value
-        } - SUPPORTED_SETTINGS
-        # After a mistyped separator, the `password` option ends up inside another option.
-        texts = [text for pair in item.items() for text in pair if isinstance(text, str)]
-        misread |= {text for text in texts if re.search(r"password\W", text)}
-        return misread | {str(value) for name, value in item.items() if value and "password" in str(name)}
+        return _secrets_in_settings(item)
     return set()
+
+
+def _secrets_in_url(url: str) -> set[str]:
+    """Return each piece of a URL's ``user:password`` that an error from urllib or redis-py may quote."""
+    after_scheme = url.partition("://")[2]
+    userinfo = after_scheme.rpartition("@")[0]
+    if not userinfo and after_scheme.startswith(":"):  # a password that is not followed by "@host"
+        userinfo = after_scheme
+
+    pieces = re.split(r"[:/?#@&=\s\[\]]", userinfo)
+    # urllib removes tabs and line breaks before it splits a URL, which results in different pieces.
+    cleaned_userinfo = re.sub("[\t\r\n]", "", userinfo)
+    pieces += re.split("[:/?#@]", cleaned_userinfo)
+    return {secret for piece in pieces for secret in (piece, unquote(piece)) if secret}
+
+
+def _secrets_in_settings(settings: Mapping[Any, object]) -> set[str]:
+    """Return the passwords in ``settings``, including those that a malformed URL has put in the wrong place."""
+    # If a password contains a question mark, redis-py parses the rest of the userinfo as an option.
+    names_before_at_sign = {str(name) for name, value in settings.items() if isinstance(value, str) and "@" in value}
+    parsed_as_option = names_before_at_sign - SUPPORTED_SETTINGS
+
+    # After a mistyped separator, the `password` option ends up inside another option.
+    names_and_values = [text for pair in settings.items() for text in pair if isinstance(text, str)]
+    inside_other_option = {text for text in names_and_values if re.search(r"password\W", text)}
+
+    passwords = {str(value) for name, value in settings.items() if value and "password" in str(name)}
+    return parsed_as_option | inside_other_option | passwords

@@ -1,10 +1,10 @@
 """Finds the connection settings of a redis-py client, and lists those that the engine supports."""
 
 from collections.abc import Iterable
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from redlock._clients.delegation import Delegation
-from redlock._clients.redis_py.introspection import is_async_client, is_library_class
+from redlock._clients.redis_py.introspection import is_async_client, is_library_class, is_library_instance
 from redlock._core.types import Snapshot
 
 Connection: TypeAlias = Any  # redis-py's attributes vary between versions
@@ -46,6 +46,13 @@ class NotNativeError(Exception):
         self.delegation = Delegation(reason, is_setting)
 
 
+class ConnectionSettings(NamedTuple):
+    """How a client opens a connection: by calling ``connection_class(**kwargs)``."""
+
+    connection_class: Any
+    kwargs: dict[str, Any]
+
+
 def is_supported(name: str, value: object) -> bool:
     """Return whether the engine supports this value of a setting. A setting that it does not know must be unset."""
     if name in _SUPPORTED_VALUES:
@@ -53,56 +60,65 @@ def is_supported(name: str, value: object) -> bool:
     return name in SUPPORTED_SETTINGS or not value
 
 
-def live_settings(server: Any) -> dict[str, Any]:
+def live_settings(client: Any) -> dict[str, Any]:
     """Return the mutable dict from which a client opens connections. Applications rotate passwords by updating it."""
-    settings: dict[str, Any] = getattr(getattr(server, "connection_pool", server), "connection_kwargs", {})
+    settings: dict[str, Any] = getattr(getattr(client, "connection_pool", client), "connection_kwargs", {})
     return settings
 
 
-def connection_settings(server: Any) -> tuple[Any, dict[str, Any]]:
+def connection_settings(client: Any) -> ConnectionSettings:
     """Return a client's connection class and connection arguments.
 
     Raises:
         NotNativeError: opening a connection would run user code.
     """
-    if nodes := getattr(server, "nodes_manager", None):  # a cluster
-        if nodes.address_remap or getattr(server, "user_on_connect_func", None):
-            raise NotNativeError("unsupported setting address_remap or redis_connect_func", is_setting=True)
-        if is_async_client(server):
-            settings = dict(server.connection_kwargs)
-            connection_class = settings.pop("connection_class")
-        else:
-            connection_class, settings = connection_settings(default_node_client(nodes))
-        return connection_class, {name: value for name, value in settings.items() if not name.endswith("_connect_func")}
-    pool: Any = getattr(server, "connection_pool", None)
+    if nodes := getattr(client, "nodes_manager", None):
+        return _cluster_connection_settings(client, nodes)
+    pool: Any = getattr(client, "connection_pool", None)
     if not (is_library_class(type(pool)) and is_library_class(pool.connection_class)):
-        raise NotNativeError(f"{type(server).__qualname__} with a custom pool or connection class")
-    return pool.connection_class, pool.connection_kwargs
+        raise NotNativeError(f"{type(client).__qualname__} with a custom pool or connection class")
+    return ConnectionSettings(pool.connection_class, pool.connection_kwargs)
+
+
+def _cluster_connection_settings(client: Any, nodes: Any) -> ConnectionSettings:
+    if nodes.address_remap or getattr(client, "user_on_connect_func", None):
+        raise NotNativeError("unsupported setting address_remap or redis_connect_func", is_setting=True)
+
+    if is_async_client(client):
+        kwargs = dict(client.connection_kwargs)
+        connection_class = kwargs.pop("connection_class")
+    else:
+        connection_class, kwargs = connection_settings(default_node_client(nodes))
+
+    # A cluster client installs its own connect callback, which the engine does not need.
+    kwargs = {name: value for name, value in kwargs.items() if not name.endswith("_connect_func")}
+    return ConnectionSettings(connection_class, kwargs)
 
 
 def default_node_client(nodes: Any) -> Any:
     """Return the per-node client of a synchronous cluster client's default node."""
-    return getattr(nodes.default_node, "redis_connection", None) or getattr(
-        nodes.default_node, "valkey_connection", None
-    )
+    node = nodes.default_node
+    return getattr(node, "redis_connection", None) or getattr(node, "valkey_connection", None)
 
 
-def settings_snapshot(servers: Iterable[Any]) -> Snapshot:
+def settings_snapshot(clients: Iterable[Any]) -> Snapshot:
     """Return a snapshot of everything that determines where and how redis-py clients connect."""
     snapshot: list[tuple[object, str, object]] = []
-    for server in servers:
-        if not any(map(is_library_class, type(server).__mro__)):
-            continue
-        snapshot.append((server, "__class__", server.__class__))
-        pool = vars(server).get("connection_pool")
-        watched = [(server, name) for name in vars(server).keys() & _DESTINATION_ATTRIBUTES]
-        for owner in (pool, getattr(pool, "sentinel_manager", None)):
-            watched += [
-                (owner, name)
-                for name in _DESTINATION_ATTRIBUTES
-                if is_library_class(type(owner)) and hasattr(owner, name)
-            ]
-        for owner, name in watched:
+    for client in filter(is_library_instance, clients):
+        snapshot.append((client, "__class__", client.__class__))
+        for owner, name in _destination_attributes(client):
             value = getattr(owner, name)
-            snapshot.append((owner, name, value.copy() if isinstance(value, dict) else value))
+            if isinstance(value, dict):
+                value = value.copy()  # so that a change in place is detected too
+            snapshot.append((owner, name, value))
     return tuple(snapshot)
+
+
+def _destination_attributes(client: Any) -> list[tuple[object, str]]:
+    """Return the owner and name of each of ``_DESTINATION_ATTRIBUTES`` on a client, its pool and its Sentinel."""
+    pool = vars(client).get("connection_pool")
+    attributes = [(client, name) for name in vars(client).keys() & _DESTINATION_ATTRIBUTES]
+    for owner in (pool, getattr(pool, "sentinel_manager", None)):
+        if is_library_class(type(owner)):
+            attributes += [(owner, name) for name in _DESTINATION_ATTRIBUTES if hasattr(owner, name)]
+    return attributes

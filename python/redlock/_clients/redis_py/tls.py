@@ -9,7 +9,7 @@ from typing import Any, cast
 from redlock._clients.redis_py.settings import Connection, NotNativeError
 
 _CERT_REQS = {ssl.CERT_NONE: "none", ssl.CERT_OPTIONAL: "optional", ssl.CERT_REQUIRED: "required"}
-# The flags set by `ssl.create_default_context`, which redis-py calls, and the flags that the engine supports.
+# The flags set by `ssl.create_default_context`, which redis-py calls.
 _DEFAULT_VERIFY_FLAGS = (
     ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN if sys.version_info >= (3, 13) else ssl.VerifyFlags(0)
 )
@@ -18,6 +18,11 @@ _TLS_VERSIONS = {ssl.TLSVersion.TLSv1_2: "1.2", ssl.TLSVersion.TLSv1_3: "1.3"}
 
 
 def tls_settings(connection: Connection) -> dict[str, object] | None:
+    """Return a connection's TLS settings, or ``None`` if it does not use TLS.
+
+    Raises:
+        NotNativeError: the engine does not support a setting.
+    """
     if not hasattr(connection, "cert_reqs"):
         return None
     flags = _verify_flags(connection)
@@ -37,19 +42,24 @@ def tls_settings(connection: Connection) -> dict[str, object] | None:
 def _default_trust() -> dict[str, object]:
     """Return the trust store that ``SSLContext.load_default_certs`` would load. The files need not exist yet."""
     paths = ssl.get_default_verify_paths()
-    stored: list[Any] = []
-    for store in ("CA", "ROOT"):
-        with contextlib.suppress(AttributeError, PermissionError):  # only Windows has such stores
-            stored += cast("Any", ssl).enum_certificates(store)
     return {
         "default_file": os.environ.get(paths.openssl_cafile_env, paths.openssl_cafile),
         "default_directories": os.environ.get(paths.openssl_capath_env, paths.openssl_capath).split(os.pathsep),
-        "default_certificates": [
-            certificate
-            for certificate, encoding, uses in stored
-            if encoding == "x509_asn" and (uses is True or ssl.Purpose.SERVER_AUTH.oid in uses)
-        ],
+        "default_certificates": _windows_certificates(),
     }
+
+
+def _windows_certificates() -> list[bytes]:
+    """Return the certificates that Windows trusts to authenticate servers. Empty on other platforms."""
+    entries: list[Any] = []
+    for store in ("CA", "ROOT"):
+        with contextlib.suppress(AttributeError, PermissionError):  # only Windows has `enum_certificates`
+            entries += cast("Any", ssl).enum_certificates(store)
+    return [
+        certificate
+        for certificate, encoding, purposes in entries
+        if encoding == "x509_asn" and (purposes is True or ssl.Purpose.SERVER_AUTH.oid in purposes)
+    ]
 
 
 def _verify_flags(connection: Connection) -> ssl.VerifyFlags:
