@@ -22,7 +22,11 @@ if TYPE_CHECKING:
 
 # The longest that a round waits for an unresponsive server; see src/engine/round.rs.
 ROUND_TIMEOUT_MS = 500
-CLOCK_WARNING_MS, CLOCK_ERROR_MS = 1_000, 60_000  # fencing tokens tolerate less than a minute of skew
+CLOCK_WARNING_MS = 1_000
+CLOCK_ERROR_MS = 60_000  # fencing tokens tolerate less than a minute of skew
+
+_LEVELS_BY_SEVERITY: tuple[Level, ...] = ("error", "warning", "unknown", "ok")
+_MULTI_SERVER_CHECKS = ("count", "same-server", "same-machine")
 
 
 class Finding(NamedTuple):
@@ -63,41 +67,48 @@ class Check(NamedTuple):
     Attributes:
         title: the text to report if the check passes. ``{each}`` expands to "the server" or "each server".
         find: yields a finding for each problem.
-        needs: ``"url"`` if the check always runs, or ``"answer"`` if at least one server must have responded.
+        needs: ``"url"`` if the check always runs, or ``"reply"`` if at least one server must have responded.
         fields: the INFO fields that the check reads. A server that omits one is reported as ``unknown`` instead of
             being passed to ``find``.
     """
 
     title: str
     find: Callable[[Deployment], Iterator[Finding]]
-    needs: Literal["url", "answer"] = "answer"
+    needs: Literal["url", "reply"] = "reply"
     fields: tuple[str, ...] = ()
 
 
 def run_checks(servers: Sequence[Facts], options: argparse.Namespace) -> list[Finding]:
     """Run the checks and return their findings, most severe first. A passing check adds one ``ok`` finding."""
     deployment = Deployment(servers, options.ttl)
-    left_out = [*options.ignore, *(("count", "same-server", "same-machine") if len(servers) == 1 else ())]
+    skipped = set(options.ignore)
+    if len(servers) == 1:
+        skipped.update(_MULTI_SERVER_CHECKS)
+
     findings = []
     for name, check in CHECKS.items():
-        if name not in left_out and (deployment.reachable or check.needs == "url"):
+        can_run = check.needs == "url" or deployment.reachable
+        if can_run and name not in skipped:
             findings += _run_check(name, check, deployment)
-    order: list[Level] = ["error", "warning", "unknown", "ok"]
-    return sorted(findings, key=lambda finding: order.index(finding.level))
+    return sorted(findings, key=lambda finding: _LEVELS_BY_SEVERITY.index(finding.level))
 
 
 def _run_check(name: str, check: Check, deployment: Deployment) -> list[Finding]:
-    known, found = [], []
+    findings = []
+    checkable = []
     for server in deployment.servers:
         missing = [field for field in check.fields if field not in server.info]
         if missing and server.error is None:
             what = f"INFO does not report {', '.join(missing)}" if server.info else "INFO is not allowed"
-            found.append(_unknown_finding(name, server, what))
+            findings.append(_unknown_finding(name, server, what))
         else:
-            known.append(server)
-    found += check.find(deployment._replace(servers=known))
+            checkable.append(server)
+    findings += check.find(deployment._replace(servers=checkable))
+    if findings:
+        return findings
+
     title = check.title.format(each="the server" if len(deployment.servers) == 1 else "each server")
-    return found or [Finding(name, "ok", None, title)]
+    return [Finding(name, "ok", None, title)]
 
 
 def _check_connectivity(deployment: Deployment) -> Iterator[Finding]:
@@ -109,13 +120,14 @@ def _check_connectivity(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 f"is unavailable: {server.error}",
                 "the server cannot grant locks"
-                + (", so fewer additional failures can be tolerated" if deployment.servers[1:] else ""),
+                + (", so fewer additional failures can be tolerated" if len(deployment.servers) > 1 else ""),
                 "start the server, allow network access to it, or correct the URL and credentials",
             )
 
 
 def _check_count(deployment: Deployment) -> Iterator[Finding]:
-    if (count := len(deployment.servers)) % 2 == 0:
+    count = len(deployment.servers)
+    if count % 2 == 0:
         yield Finding(
             "count",
             "warning",
@@ -140,8 +152,10 @@ def _check_same_server(deployment: Deployment) -> Iterator[Finding]:
                 "the server gets several votes, so a lock can be acquired without a true majority",
                 "list each server once, with a single database",
             )
+
     for cluster in {server.cluster for server in deployment.reachable} - {None}:
-        if len(names := [server.name for server in deployment.reachable if server.cluster == cluster]) > 1:
+        names = [server.name for server in deployment.reachable if server.cluster == cluster]
+        if len(names) > 1:
             yield Finding(
                 "same-server",
                 "error",
@@ -155,9 +169,12 @@ def _check_same_server(deployment: Deployment) -> Iterator[Finding]:
 def _check_same_machine(deployment: Deployment) -> Iterator[Finding]:
     by_host: dict[str, list[str]] = defaultdict(list)
     for server in deployment.servers:
-        by_host["Unix domain sockets" if server.host is None else server.host].append(server.name)
+        host = "Unix domain sockets" if server.host is None else server.host
+        by_host[host].append(server.name)
     for host, names in by_host.items():
-        if len(names) > 1 and not all(server.uses_sentinel for server in deployment.servers if server.name in names):
+        # Servers behind Sentinel have no host either, but may be on any machine.
+        all_use_sentinel = all(server.uses_sentinel for server in deployment.servers if server.name in names)
+        if len(names) > 1 and not all_use_sentinel:
             yield Finding(
                 "same-machine",
                 "warning",
@@ -194,7 +211,8 @@ def _check_failover(deployment: Deployment) -> Iterator[Finding]:
             remedy = f"use min_replicas={replicas} and restart_guard (--min-replicas, --restart-guard) in all clients"
         else:
             remedy = "remove the replicas: the other servers already provide redundancy"
-            remedy += "; disable automatic failover" if automatic else ""
+            if automatic:
+                remedy += "; disable automatic failover"
         yield Finding(
             "failover",
             "warning",
@@ -207,7 +225,8 @@ def _check_failover(deployment: Deployment) -> Iterator[Finding]:
 
 def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
     for server in deployment.reachable:
-        limit, policy = int(server.info["maxmemory"]), str(server.info["maxmemory_policy"])
+        limit = int(server.info["maxmemory"])
+        policy = str(server.info["maxmemory_policy"])
         if limit and policy != "noeviction":
             yield Finding(
                 "eviction",
@@ -233,6 +252,7 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
         alternative = (
             "use fencing tokens" if server.info.get("cluster_enabled") else "use restart_guard=True in all clients"
         )
+        fsync = (server.config or {}).get("appendfsync")
         if not int(server.info["aof_enabled"]):
             yield Finding(
                 "persistence",
@@ -242,7 +262,7 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
                 "a restart loses held locks, which other clients can then acquire",
                 f"set appendonly yes and appendfsync always, or {alternative}",
             )
-        elif (fsync := (server.config or {}).get("appendfsync")) is None:
+        elif fsync is None:
             yield _unknown_finding("persistence", server, "CONFIG is not allowed, so appendfsync is unknown")
         elif fsync != "always":
             yield Finding(
@@ -255,22 +275,37 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
             )
 
 
+class _Clock(NamedTuple):
+    """How far a machine's clock is ahead of the local one, and the maximum error of that measurement."""
+
+    name: str
+    offset_ms: float
+    error_ms: float
+
+
 def _check_clock(deployment: Deployment) -> Iterator[Finding]:
-    told = [server for server in deployment.reachable if server.offset_ms is not None]
-    offsets = [(server.name, server.offset_ms or 0.0, server.offset_error_ms) for server in told]
-    clocks = [("this machine", 0.0, 0.0), *offsets]
-    middle = statistics.median(offset for _, offset, _ in clocks) if offsets[1:] else 0.0  # a median needs 3 clocks
-    for name, offset, error in clocks if offsets else []:
-        off = abs(offset - middle) - error
-        if off > CLOCK_WARNING_MS:
+    server_clocks = [
+        _Clock(server.name, server.offset_ms, server.offset_error_ms)
+        for server in deployment.reachable
+        if server.offset_ms is not None
+    ]
+    clocks = [_Clock("this machine", 0.0, 0.0), *server_clocks]
+    # Of three or more clocks, assume that the median is right. Otherwise, assume that the local clock is.
+    reference_ms = statistics.median(clock.offset_ms for clock in clocks) if len(server_clocks) > 1 else 0.0
+
+    for clock in clocks:
+        skew_ms = clock.offset_ms - reference_ms
+        min_skew_ms = abs(skew_ms) - clock.error_ms
+        if min_skew_ms > CLOCK_WARNING_MS:
             yield Finding(
                 "clock",
-                "error" if off > CLOCK_ERROR_MS else "warning",
-                name,
-                f"has a clock {format_duration(abs(offset - middle))} {'ahead' if offset > middle else 'behind'}",
+                "error" if min_skew_ms > CLOCK_ERROR_MS else "warning",
+                clock.name,
+                f"has a clock {format_duration(abs(skew_ms))} {'ahead' if skew_ms > 0 else 'behind'}",
                 "each server expires locks by its own clock, so a clock jump makes locks expire early or late",
                 "run an NTP client that slews the clock instead of stepping it",
             )
+
     for server in deployment.reachable:
         if server.offset_ms is None:
             yield _unknown_finding("clock", server, "TIME is not allowed")
@@ -289,8 +324,8 @@ def _check_latency(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 f"has high latency: p50 {format_duration(percentile(server.round_trips_ms, 50))}, "
                 f"p99 {format_duration(p99)}",
-                f"with a TTL of {format_duration(deployment.ttl_ms)}, a call waits up to {format_duration(timeout)} for a "
-                "reply, and slow replies reduce the lock's validity",
+                f"with a TTL of {format_duration(deployment.ttl_ms)}, a call waits up to {format_duration(timeout)} "
+                "for a reply, and slow replies reduce the lock's validity",
                 "move the server closer to its clients, check SLOWLOG, or use a longer TTL",
             )
 
@@ -300,7 +335,7 @@ def _check_acl(deployment: Deployment) -> Iterator[Finding]:
         if server.denied is None:
             yield _unknown_finding("acl", server, "ACL DRYRUN is not allowed or not supported (it requires Redis 7)")
         elif missing := sorted(f"+{command}" for command in server.denied):
-            features = [name for name, rights in ACL_PERMISSIONS.items() if set(rights.split()).intersection(missing)]
+            features = [name for name, needed in ACL_PERMISSIONS.items() if set(needed.split()).intersection(missing)]
             yield Finding(
                 "acl",
                 "error" if BASIC in features else "warning",
@@ -314,7 +349,9 @@ def _check_acl(deployment: Deployment) -> Iterator[Finding]:
 def _check_commands(deployment: Deployment) -> Iterator[Finding]:
     for server in deployment.reachable:
         if server.has_eval is None:
-            if server.test_lock_errors is None or not {"lock", "release"}.isdisjoint(server.test_lock_errors):
+            errors = server.test_lock_errors
+            test_lock_ran_script = errors is not None and "lock" not in errors and "release" not in errors
+            if not test_lock_ran_script:
                 yield _unknown_finding("commands", server, "COMMAND INFO is not allowed")
         elif not server.has_eval:
             yield Finding(
@@ -365,21 +402,20 @@ def _check_tls(deployment: Deployment) -> Iterator[Finding]:
                 "remove ssl_cert_reqs and ssl_check_hostname, and set ssl_ca_certs to your CA file",
             )
         elif server.is_tls_verified is None and server.is_remote:
-            what = (
-                "receives the password unencrypted" if server.has_password else "is accessed without TLS or a password"
-            )
-            why = (
-                "other machines on the network can read the password"
-                if server.has_password
-                else "any client can acquire or release any lock"
-            )
+            if server.has_password:
+                what = "receives the password unencrypted"
+                why = "other machines on the network can read the password"
+            else:
+                what = "is accessed without TLS or a password"
+                why = "any client can acquire or release any lock"
             yield Finding("tls", "warning", server.name, what, why, "use a rediss:// URL and a dedicated ACL user")
 
 
 def _check_installed(_deployment: Deployment) -> Iterator[Finding]:
     for other in ("redlock-py", "redlock"):
         try:
-            version, files = metadata.version(other), metadata.files(other)
+            version = metadata.version(other)
+            files = metadata.files(other)
         except metadata.PackageNotFoundError:
             continue
         if files and not any(file.parts[0] == "redlock" for file in files):
@@ -406,10 +442,10 @@ def _unknown_finding(check: str, server: Facts, what: str) -> Finding:
 
 
 CHECKS = {
-    "connectivity": Check("{each} is reachable", _check_connectivity, "url"),
-    "count": Check("the number of servers is odd", _check_count, "url"),
+    "connectivity": Check("{each} is reachable", _check_connectivity, needs="url"),
+    "count": Check("the number of servers is odd", _check_count, needs="url"),
     "same-server": Check("no server is listed twice", _check_same_server, fields=("run_id",)),
-    "same-machine": Check("the servers are on different machines", _check_same_machine, "url"),
+    "same-machine": Check("the servers are on different machines", _check_same_machine, needs="url"),
     "role": Check("{each} is a master", _check_role, fields=("role",)),
     "failover": Check("locks cannot be lost in a failover to a replica", _check_failover, fields=("connected_slaves",)),
     "eviction": Check(
@@ -421,6 +457,6 @@ CHECKS = {
     "acl": Check("the user has the ACL permissions for every feature", _check_acl),
     "commands": Check("{each} supports Lua scripts", _check_commands),
     "test-lock": Check("a test lock was acquired, extended and released on {each}", _check_test_lock),
-    "tls": Check("no password is sent unencrypted to a remote host", _check_tls, "url"),
-    "installed": Check("no conflicting `redlock` package is installed", _check_installed, "url"),
+    "tls": Check("no password is sent unencrypted to a remote host", _check_tls, needs="url"),
+    "installed": Check("no conflicting `redlock` package is installed", _check_installed, needs="url"),
 }

@@ -41,17 +41,23 @@ def completion(options: argparse.Namespace) -> int:
     except ImportError:
         message = "completion requires shtab: pip install 'redlock-rs[completion]'"
         raise ValueError(message) from None
+
     parser = build()
     commands = subcommands(parser)
     commands["run"].add_argument("command", nargs=ZERO_OR_MORE, help="program to run, with its arguments")
     for each in (parser, *commands.values()):
         for action in each._actions:
-            described: Any = action
-            if action.dest == "urls_file":
-                described.complete = shtab.FILE
-            elif action.dest == "command":
-                described.complete = {"bash": "_redlock_command", "zsh": "_nothing", "fish": "(_redlock_command)"}
-            elif not action.option_strings and not action.choices:
-                described.complete = {"zsh": "_nothing"}  # otherwise zsh lists the options without completing any
+            _set_completer(action, shtab.FILE)
+
     print(shtab.complete(parser, options.shell, preamble=PREAMBLES[options.shell]))  # noqa: T201
     return SUCCESS
+
+
+def _set_completer(action: Any, file_completer: object) -> None:
+    """Set ``action.complete``, from which shtab reads how each shell completes the argument."""
+    if action.dest == "urls_file":
+        action.complete = file_completer
+    elif action.dest == "command":
+        action.complete = {"bash": "_redlock_command", "zsh": "_nothing", "fish": "(_redlock_command)"}
+    elif not action.option_strings and not action.choices:
+        action.complete = {"zsh": "_nothing"}  # otherwise zsh lists the options without completing any

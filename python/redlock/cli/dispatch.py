@@ -21,7 +21,7 @@ from redlock.cli.process import exit_by_signal
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import argparse
-    from collections.abc import Sequence
+    from collections.abc import Callable, Sequence
     from typing import NoReturn, TextIO
 
 _BROKEN_PIPE = 141  # 128 + SIGPIPE, as shells report it
@@ -43,37 +43,66 @@ def main(argv: Sequence[str] | None = None) -> NoReturn:
     parser = _parser.build()
     options, unparsed = parser.parse_known_args(argv)
     options.unparsed = unparsed
+
     logger = logging.getLogger("redlock")
-    level, log = logger.level, logging.StreamHandler() if options.verbose else _WarningHandler(Output(options))
+    previous_level = logger.level
+    handler = _create_log_handler(options)
     if options.verbose:
-        log.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         logger.setLevel(logging.DEBUG)
-    logger.addHandler(logging.NullHandler())  # otherwise Python prints records logged after `log` is removed
-    logger.addHandler(log)
+    logger.addHandler(logging.NullHandler())  # otherwise Python prints records logged after `handler` is removed
+    logger.addHandler(handler)
+
     try:
-        code = _run_subcommand(options)
-    except (Warning, CannotObtainLock, TypeError, ValueError, OverflowError) as error:
-        Output(options).error(str(error))
-        code = USAGE
-    except KeyboardInterrupt as interruption:
-        code = -(interruption.args[0] if interruption.args else signal.SIGINT)  # Python's own handler passes no args
-    except BrokenPipeError:  # the reader closed the pipe
-        _discard_output(sys.stdout)
-        code = _BROKEN_PIPE
-    except CannotWriteError as error:
-        _discard_output(sys.stdout)
-        write(f"error: {error}", sys.stderr)  # even with --json, because stdout is unusable
-        code = FAILURE
+        code = _run_and_report_errors(options)
     finally:
-        logger.removeHandler(log)
-        logger.setLevel(level)
-        try:
-            sys.stderr.flush()
-        except OSError:
-            _discard_output(sys.stderr)
+        logger.removeHandler(handler)
+        logger.setLevel(previous_level)
+        _flush_stderr()
+
     if code < 0 and argv is None:
         exit_by_signal(-code)
     sys.exit(shell_exit_code(code))
+
+
+def _run_and_report_errors(options: argparse.Namespace) -> int:
+    """Run the subcommand and return the exit code, or -n after signal n."""
+    try:
+        return _run_subcommand(options)
+    except (Warning, CannotObtainLock, TypeError, ValueError, OverflowError) as error:
+        Output(options).error(str(error))
+        return USAGE
+    except KeyboardInterrupt as interruption:
+        # Our signal handlers pass the signal's number. Python's own handler for SIGINT passes nothing.
+        number: int = interruption.args[0] if interruption.args else signal.SIGINT
+        return -number
+    except BrokenPipeError:  # the reader closed the pipe
+        _discard_output(sys.stdout)
+        return _BROKEN_PIPE
+    except CannotWriteError as error:
+        _discard_output(sys.stdout)
+        write(f"error: {error}", sys.stderr)  # even with --json, because stdout is unusable
+        return FAILURE
+
+
+def _run_subcommand(options: argparse.Namespace) -> int:
+    if options.function == _parser.DEMO:
+        from redlock import demo  # noqa: PLC0415 - only this subcommand needs the module
+
+        return demo.main(options.unparsed)
+
+    module_name, function_name = options.function.split(".")
+    # Import lazily, so that `redlock lock` in a script doesn't pay for the doctor's imports.
+    module = importlib.import_module(f"redlock.cli.{module_name}")
+    subcommand: Callable[[argparse.Namespace], int] = getattr(module, function_name)
+    return subcommand(options)
+
+
+def _create_log_handler(options: argparse.Namespace) -> logging.Handler:
+    if not options.verbose:
+        return _WarningHandler(Output(options))
+    handler = logging.StreamHandler()
+    handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+    return handler
 
 
 class _WarningHandler(logging.Handler):
@@ -84,19 +113,17 @@ class _WarningHandler(logging.Handler):
 
     def __init__(self, out: Output) -> None:
         super().__init__()
-        self._out, self._has_reported_duplicate = out, False
+        self._out = out
+        self._has_reported_duplicate = False
 
     def emit(self, record: logging.LogRecord) -> None:
         text = record.getMessage()
-        if _event(record) in {"waiting", "unanswered_release", "short_ttl"}:
+        event = getattr(record, "redlock_event", None)
+        if event in {"waiting", "unanswered_release", "short_ttl"}:
             write(json.dumps({"warning": text}) if self._out.json else f"warning: {text}", sys.stderr)
-        elif _event(record) == "duplicate_server" and not self._has_reported_duplicate:
+        elif event == "duplicate_server" and not self._has_reported_duplicate:
             self._out.warn(f"warning: {text}")
             self._has_reported_duplicate = True
-
-
-def _event(record: logging.LogRecord) -> str | None:
-    return getattr(record, "redlock_event", None)
 
 
 def _open_closed_streams() -> None:
@@ -106,20 +133,17 @@ def _open_closed_streams() -> None:
     """
     for name, flags, mode in (("stdin", os.O_RDONLY, "r"), ("stdout", os.O_RDONLY, "w"), ("stderr", os.O_WRONLY, "w")):
         if getattr(sys, name) is None:
-            setattr(sys, name, os.fdopen(os.open(os.devnull, flags), mode, errors="backslashreplace"))
+            descriptor = os.open(os.devnull, flags)
+            setattr(sys, name, os.fdopen(descriptor, mode, errors="backslashreplace"))
+
+
+def _flush_stderr() -> None:
+    try:
+        sys.stderr.flush()
+    except OSError:
+        _discard_output(sys.stderr)
 
 
 def _discard_output(stream: TextIO) -> None:
     """Discard a stream's unwritten output. Otherwise Python retries the write at shutdown and exits with code 120."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
-
-
-def _run_subcommand(options: argparse.Namespace) -> int:
-    if options.function == _parser.DEMO:
-        from redlock import demo  # noqa: PLC0415 - only this subcommand needs the module
-
-        return demo.main(options.unparsed)
-    module, name = options.function.split(".")
-    # Import lazily, so that `redlock lock` in a script doesn't pay for the doctor's imports.
-    code: int = getattr(importlib.import_module(f"redlock.cli.{module}"), name)(options)
-    return code

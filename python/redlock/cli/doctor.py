@@ -18,7 +18,10 @@ if TYPE_CHECKING:
     from redlock.cli.checks import Finding
     from redlock.cli.facts import Facts
 
-WARNING, ERROR = 1, 2
+# Exit codes.
+WARNING = 1
+ERROR = 2
+
 _COLORS = {"error": "red", "warning": "yellow", "unknown": "cyan", "ok": "green"}
 
 
@@ -29,14 +32,17 @@ def doctor(options: argparse.Namespace) -> int:
         raise ValueError(f"--ignore: unknown check {min(unknown)!r}; choose from {', '.join(CHECKS)}")
     if options.read_only:
         options.ignore.append("test-lock")
+
     servers = collect_facts(options)
     findings = run_checks(servers, options)
-    level = findings[0].level if findings else "ok"
-    facts = {
+
+    level = findings[0].level if findings else "ok"  # the most severe finding comes first
+    fields = {
+        "level": level,
         "servers": [_server_as_json(server) for server in servers],
-        "findings": [server._asdict() for server in findings],
+        "findings": [finding._asdict() for finding in findings],
     }
-    Output(options).result({"level": level, **facts}, _format_report(servers, findings))
+    Output(options).result(fields, _format_report(servers, findings))
     return {"error": ERROR, "ok": SUCCESS}.get(level, WARNING)
 
 
@@ -58,25 +64,48 @@ def _format_report(servers: Sequence[Facts], findings: Sequence[Finding]) -> str
     color = use_color()
     headings = ("SERVER", "SOFTWARE", "ROLE", "AOF", "MEMORY FULL", ">CLOCK", ">P50", ">P99")
     lines = [format_table(headings, map(_server_row, servers), color=color), ""]
-    same: dict[Finding, list[str]] = {}  # groups identical findings, so that each is printed once
-    for server in findings:
-        same.setdefault(server._replace(server=None), []).append(server.server or "")
-    for server, names in same.items():
-        light = colorize("●" if color else server.level, _COLORS[server.level], on=color)
-        whose = ("each of " if names[1:] and all(names) else "") + ", ".join(filter(None, names))
-        lines.append(
-            f"{light} {colorize(server.check, 'bold', on=color)}: {whose}{whose and ' '}{printable(server.what)}"
-        )
-        lines += [f"    {mark} {text}" for mark, text in (("why:", server.why), ("fix:", server.remedy)) if text]
+
+    # Print a finding once, even if it applies to several servers.
+    affected_servers: dict[Finding, list[str]] = {}
+    for finding in findings:
+        names = affected_servers.setdefault(finding._replace(server=None), [])
+        if finding.server:
+            names.append(finding.server)
+
+    for finding, names in affected_servers.items():
+        lines += _format_finding(finding, names, color=color)
     return "\n".join(lines)
+
+
+def _format_finding(finding: Finding, server_names: Sequence[str], *, color: bool) -> list[str]:
+    """Return the lines for one finding. ``server_names`` is empty if the finding applies to the whole deployment."""
+    level = colorize("●" if color else finding.level, _COLORS[finding.level], on=color)
+    check = colorize(finding.check, "bold", on=color)
+    text = printable(finding.what)
+    if len(server_names) > 1:
+        text = f"each of {', '.join(server_names)} {text}"
+    elif server_names:
+        text = f"{server_names[0]} {text}"
+
+    lines = [f"{level} {check}: {text}"]
+    if finding.why:
+        lines.append(f"    why: {finding.why}")
+    if finding.remedy:
+        lines.append(f"    fix: {finding.remedy}")
+    return lines
 
 
 def _server_row(server: Facts) -> tuple[str, ...]:
     if server.error is not None:
         return (server.name, "-", "-", "-", "-", "-", "-", "-")
-    info, config = server.info, server.config or {}
+
+    info = server.info
+    config = server.config or {}
+    software = " ".join(server.software) if server.software else "?"
+    role = str(info.get("role", "?"))
     aof = config.get("appendfsync", "?") if info.get("aof_enabled", 1) else "no"
+    memory_policy = str(info.get("maxmemory_policy", "?")) if info.get("maxmemory", 1) else "no limit"
     clock = "?" if server.offset_ms is None else f"{server.offset_ms:+.1f}ms"
-    full = str(info.get("maxmemory_policy", "?")) if info.get("maxmemory", 1) else "no limit"
-    times = (format_duration(percentile(server.round_trips_ms, percent)) for percent in (50, 99))
-    return (server.name, " ".join(server.software or "?"), str(info.get("role", "?")), aof, full, clock, *times)
+    p50 = format_duration(percentile(server.round_trips_ms, 50))
+    p99 = format_duration(percentile(server.round_trips_ms, 99))
+    return (server.name, software, role, aof, memory_policy, clock, p50, p99)

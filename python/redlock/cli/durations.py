@@ -37,7 +37,9 @@ def milliseconds(text: str) -> int:
         if _NUMBER.fullmatch(text):
             raise argparse.ArgumentTypeError(f"{text}: missing unit; did you mean {text}s?")
         raise argparse.ArgumentTypeError(f"invalid duration: {text!r} (examples: 500ms, 10s, 2m, 1h)")
-    ms = float(match[1]) * _UNITS_MS[match[2]]
+
+    number, unit = match.groups()
+    ms = float(number) * _UNITS_MS[unit]
     if ms > _MAX_DAYS * _UNITS_MS["d"]:
         raise argparse.ArgumentTypeError(f"{text}: expected at most {_MAX_DAYS}d")
     return round(ms)
@@ -68,8 +70,8 @@ def ttl(text: str) -> int:
         argparse.ArgumentTypeError: ``text`` is not a valid duration, or is too short to leave any validity.
     """
     # Bare numbers are rejected. For those below the minimum, report the minimum instead of the missing unit.
-    short = bare_milliseconds(text) if re.fullmatch(r"-\d+|[012]", text) else milliseconds(text)
-    return _check_min_ttl(text, short)
+    ms = bare_milliseconds(text) if re.fullmatch(r"-\d+|[012]", text) else milliseconds(text)
+    return _check_min_ttl(text, ms)
 
 
 def bare_ttl(text: str) -> int:
@@ -100,7 +102,10 @@ def wait(text: str) -> float | None:
 def percentile(sample: Iterable[float], percent: int) -> float | None:
     """Return the nearest-rank percentile of ``sample``, or ``None`` if the sample is empty."""
     ordered = sorted(sample)
-    return ordered[min(len(ordered) - 1, len(ordered) * percent // 100)] if ordered else None
+    if not ordered:
+        return None
+    rank = len(ordered) * percent // 100
+    return ordered[min(rank, len(ordered) - 1)]
 
 
 def format_duration(ms: float | None) -> str:

@@ -12,7 +12,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from typing import Any, TextIO
 
-SUCCESS, FAILURE, USAGE, OUTAGE = 0, 1, 2, 3
+# Exit codes.
+SUCCESS = 0
+FAILURE = 1
+USAGE = 2
+OUTAGE = 3
 
 CONTENDED = "the lock is already held"
 NO_MAJORITY = "cannot use a majority of the Redis servers"
@@ -41,7 +45,8 @@ class Output:
     def warn(self, text: str, servers: Iterable[tuple[str, str]] = ()) -> None:
         """Print a message and each server's reply to stderr. Suppressed by ``--json``, but not by ``--quiet``."""
         if not self.json:
-            write("\n".join([text, *(f"  {server}: {reply}" for server, reply in servers)]), sys.stderr)
+            reply_lines = [f"  {server}: {reply}" for server, reply in servers]
+            write("\n".join([text, *reply_lines]), sys.stderr)
 
     def result(self, fields: dict[str, Any], text: str = "") -> None:
         """Print the result: ``fields`` with ``--json``, otherwise ``text`` if non-empty."""
@@ -54,7 +59,9 @@ class Output:
         """Print an error and each server's reply to stderr, or as a JSON object with an ``error`` key."""
         self.warn(f"error: {text}", servers)
         if self.json:
-            self.result({"error": text, **fields, **({"servers": replies_as_json(servers)} if servers else {})})
+            if servers:
+                fields["servers"] = replies_as_json(servers)
+            self.result({"error": text, **fields})
 
     def outage(self, name: str, servers: Sequence[tuple[str, str]]) -> int:
         """Report that no majority of servers is usable, with each server's reply, and return the exit code."""
@@ -113,11 +120,12 @@ def format_table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, colo
     body = [list(row) for row in rows]
     widths = [max(map(len, column)) for column in zip(names, *body, strict=True)]
 
-    def line(cells: Sequence[str]) -> str:
+    def format_row(cells: Sequence[str]) -> str:
         aligned = (
             cell.rjust(width) if heading.startswith(">") else cell.ljust(width)
             for cell, width, heading in zip(cells, widths, headings, strict=True)
         )
         return "  ".join(aligned).rstrip()
 
-    return "\n".join([colorize(line(names), "dim", on=color), *map(line, body)])
+    header = colorize(format_row(names), "dim", on=color)
+    return "\n".join([header, *map(format_row, body)])

@@ -13,7 +13,9 @@ from redlock.cli import durations
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Sequence
-    from typing import Any, NoReturn
+    from typing import Any, NoReturn, TypeAlias
+
+    Subcommands: TypeAlias = "argparse._SubParsersAction[Parser]"
 
 DEMO = "demo"
 EPILOG = """
@@ -62,6 +64,7 @@ class Parser(argparse.ArgumentParser):
             options, unknown = super().parse_known_args(args, namespace)
             self._reject_unknown(options, unknown)
             return options, unknown
+
         words = list(args)
         end = words.index("--") if "--" in words else len(words)
         options, unknown = super().parse_known_args(words[:end], namespace)
@@ -88,30 +91,31 @@ def build() -> Parser:
     parser.add_argument("--version", action="version", version=f"redlock-rs {__version__}")
     parser.set_defaults(more_redis=None, json=False, urls_file=None, quiet=False, min_replicas=0, restart_guard=False)
     parser.set_defaults(verbose=False, prefix=os.environ.get("REDLOCK_PREFIX", ""))
-    _add_common(parser, "redis")
+    _add_common(parser, redis_dest="redis", redis_default=None)
+
     commands = parser.add_subparsers(metavar="COMMAND", required=True)
-    for add in (
-        _add_run,
-        _add_lock,
-        _add_unlock,
-        _add_extend,
-        _add_status,
-        _add_list,
-        _add_doctor,
-        _add_demo,
-        _add_completion,
-    ):
-        add(commands)
+    _add_run(commands)
+    _add_lock(commands)
+    _add_unlock(commands)
+    _add_extend(commands)
+    _add_status(commands)
+    _add_list(commands)
+    _add_doctor(commands)
+    _add_demo(commands)
+    _add_completion(commands)
     return parser
 
 
-def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
-    """Add the options that are accepted both before and after the subcommand."""
-    default = None if redis == "redis" else argparse.SUPPRESS  # preserves values given before the subcommand
+def _add_common(parser: argparse.ArgumentParser, *, redis_dest: str, redis_default: str | None) -> None:
+    """Add the options that are accepted both before and after the subcommand.
+
+    A subcommand's values overwrite those given before it. The options therefore have no defaults here, and each
+    position has its own destination for ``--redis``.
+    """
     parser.add_argument(
         "--redis",
-        dest=redis,
-        default=default,
+        dest=redis_dest,
+        default=redis_default,
         action="append",
         metavar="URL",
         help="server URL; repeat for several servers (default: REDLOCK_URLS)",
@@ -137,7 +141,7 @@ def _add_common(parser: argparse.ArgumentParser, redis: str) -> None:
     )
 
 
-def _add_subcommand(commands: Any, name: str, function: str, summary: str, text: str = "") -> Parser:
+def _add_subcommand(commands: Subcommands, name: str, function: str, summary: str, text: str = "") -> Parser:
     """Add a subcommand and return its parser.
 
     Args:
@@ -148,7 +152,7 @@ def _add_subcommand(commands: Any, name: str, function: str, summary: str, text:
         text: the help text. The first paragraph is printed before the options, and the rest after them.
     """
     before, _, after = textwrap.dedent(text).strip().partition("\n\n")
-    parser: Parser = commands.add_parser(
+    parser = commands.add_parser(
         name,
         help=summary,
         description=before or f"{summary[0].upper()}{summary[1:]}.",
@@ -157,7 +161,7 @@ def _add_subcommand(commands: Any, name: str, function: str, summary: str, text:
     )
     parser.set_defaults(function=function)
     parser.man_short_description = summary
-    _add_common(parser, "more_redis")
+    _add_common(parser, redis_dest="more_redis", redis_default=argparse.SUPPRESS)
     return parser
 
 
@@ -230,7 +234,7 @@ def _exit_code(text: str) -> int:
     return int(text)
 
 
-def _add_run(commands: Any) -> None:
+def _add_run(commands: Subcommands) -> None:
     parser = _add_subcommand(commands, "run", "run.run", "run a command while holding a lock", RUN)
     parser.usage = "redlock run [options] NAME -- COMMAND [ARGUMENT ...]"
     parser.runs_command = True
@@ -311,7 +315,7 @@ examples:
 """
 
 
-def _add_lock(commands: Any) -> None:
+def _add_lock(commands: Subcommands) -> None:
     parser = _add_subcommand(commands, "lock", "locks.lock", "acquire a lock and print its value", LOCK)
     parser.add_argument(
         "--retry-count", type=int, default=3, metavar="N", help="number of retries; -1 is unlimited (default: 3)"
@@ -351,7 +355,7 @@ examples:
 """
 
 
-def _add_unlock(commands: Any) -> None:
+def _add_unlock(commands: Subcommands) -> None:
     parser = _add_subcommand(commands, "unlock", "locks.unlock", "release a lock", UNLOCK)
     _add_name(parser)
     parser.add_argument("key", metavar="KEY", nargs="?", help="lock value printed by `redlock lock`; omit with --force")
@@ -366,7 +370,7 @@ examples:
 """
 
 
-def _add_extend(commands: Any) -> None:
+def _add_extend(commands: Subcommands) -> None:
     parser = _add_subcommand(commands, "extend", "locks.extend", "extend a lock", EXTEND)
     _add_guards(parser)
     _add_name(parser)
@@ -399,7 +403,7 @@ def _name_or_pattern(text: str) -> str:
     return text
 
 
-def _add_status(commands: Any) -> None:
+def _add_status(commands: Subcommands) -> None:
     parser = _add_subcommand(commands, "status", "status.status", "show who holds a lock, and since when", STATUS)
     parser.add_argument("name", type=_name_or_pattern, metavar="NAME", help="lock name")
 
@@ -424,7 +428,7 @@ def _positive_integer(text: str) -> int:
     return int(text)
 
 
-def _add_list(commands: Any) -> None:
+def _add_list(commands: Subcommands) -> None:
     parser = _add_subcommand(commands, "list", "status.list_locks", "list held locks", LIST)
     parser.add_argument(
         "pattern",
@@ -454,7 +458,7 @@ examples:
 """
 
 
-def _add_doctor(commands: Any) -> None:
+def _add_doctor(commands: Subcommands) -> None:
     parser = _add_subcommand(
         commands, "doctor", "doctor.doctor", "check for settings that can break locks in production", DOCTOR
     )
@@ -483,7 +487,7 @@ def _add_doctor(commands: Any) -> None:
     )
 
 
-def _add_demo(commands: Any) -> None:
+def _add_demo(commands: Subcommands) -> None:
     # The demo parses its own arguments, including --help.
     demo = commands.add_parser("demo", add_help=False, help="run locks on five local servers while two of them fail")
     demo.set_defaults(function=DEMO)
@@ -501,7 +505,7 @@ examples:
 """
 
 
-def _add_completion(commands: Any) -> None:
+def _add_completion(commands: Subcommands) -> None:
     parser = _add_subcommand(
         commands, "completion", "completion.completion", "print a shell completion script", COMPLETION
     )

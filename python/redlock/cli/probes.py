@@ -37,6 +37,7 @@ def create_probes(given: list[str], timeout: float) -> list[Any]:
 
 
 def _quiet_settings() -> dict[str, Any]:
+    """Return the connection settings that disable retries, CLIENT SETINFO and maintenance notifications."""
     # These settings vary by redis-py version. In newer ones, `driver_info` replaces `lib_name` and `lib_version`.
     known = parameters_of(AbstractConnection.__init__)
     names = ["driver_info"] if "driver_info" in known else ["lib_name", "lib_version"]

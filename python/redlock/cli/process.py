@@ -32,6 +32,7 @@ def _available_signals(*names: str) -> tuple[signal.Signals, ...]:
 
 # Signals that terminate a process by default. They are forwarded to the child, or interrupt the wait for the lock.
 _TERMINATING = _available_signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGBREAK")
+# Signals that only wake up this process: the child has changed state, or the terminal was resized.
 _INFORMATIONAL = _available_signals("SIGCHLD", "SIGWINCH")
 # Signals that Python or this module ignores. Their default handling is restored in the child.
 _RESTORED = _available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
@@ -93,11 +94,12 @@ class Signals:
 
     def wait(self, timeout: float | None) -> list[int]:
         """Wait for signals for at most ``timeout`` seconds (``None``: indefinitely) and return their numbers."""
-        _is_readable(self._reader, timeout)
+        _wait_until_readable(self._reader, timeout)
         try:
-            return [number for number in os.read(self._reader, 512) if number]
+            numbers = os.read(self._reader, 512)  # Python writes one byte per signal
         except BlockingIOError:
             return []
+        return [number for number in numbers if number != 0]  # 0 comes from `wake`
 
 
 @contextlib.contextmanager
@@ -107,24 +109,25 @@ def interrupt_on_signal() -> Iterator[None]:
     Raises:
         KeyboardInterrupt: a terminating signal arrived. The argument is the signal number.
     """
-    ignoring = False
+    is_ignoring = False
 
-    def end(number: int, _frame: FrameType | None) -> None:
-        nonlocal ignoring
-        if not ignoring:
-            ignoring = True
+    def interrupt(number: int, _frame: FrameType | None) -> None:
+        nonlocal is_ignoring
+        if not is_ignoring:
+            is_ignoring = True
             raise KeyboardInterrupt(number)
 
     # Python only lets the main thread install signal handlers, and only runs them there.
-    mine = _TERMINATING if threading.current_thread() is threading.main_thread() else ()
-    ending = [number for number in mine if signal.getsignal(number) == signal.SIG_DFL]
-    for number in ending:
-        signal.signal(number, end)
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    candidates = _TERMINATING if is_main_thread else ()
+    handled = [number for number in candidates if signal.getsignal(number) == signal.SIG_DFL]
+    for number in handled:
+        signal.signal(number, interrupt)
     try:
         yield
     finally:
-        ignoring = True
-        for number in ending:
+        is_ignoring = True
+        for number in handled:
             signal.signal(number, signal.SIG_DFL)
 
 
@@ -152,8 +155,8 @@ class Terminal:
 
     Attributes:
         can_lend: whether the child can be given the terminal, either now or when `fg` brings the job to the foreground.
-        is_used_by_shell: whether the child must not read from the terminal, because typed input is meant for the shell. Job
-            control cannot enforce that for a child in its own session.
+        is_used_by_shell: whether the child must not read from the terminal, because typed input is meant for the shell.
+            Job control cannot enforce that for a child in its own session.
     """
 
     def __init__(self) -> None:
@@ -162,7 +165,8 @@ class Terminal:
         with contextlib.suppress(OSError):  # stdin is not this session's controlling terminal
             if os.isatty(0):
                 in_background = os.tcgetpgrp(0) != os.getpgrp()
-                self.can_lend = os.isatty(1) and os.getpgrp() == os.getpid()
+                is_job_leader = os.getpgrp() == os.getpid()
+                self.can_lend = os.isatty(1) and is_job_leader
                 self.is_used_by_shell = in_background and not self.can_lend
         if self.can_lend:
             signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # otherwise `reclaim` would stop this process
@@ -180,11 +184,15 @@ class Terminal:
         self._transfer(group, os.getpgrp())
 
     def _transfer(self, from_group: int, to_group: int) -> bool:
-        with contextlib.suppress(OSError):  # the terminal was closed
-            if self.can_lend and os.tcgetpgrp(0) == from_group:
+        """Put ``to_group`` in the foreground if ``from_group`` is there, and return whether ``to_group`` now is."""
+        if not self.can_lend:
+            return False
+        try:
+            if os.tcgetpgrp(0) == from_group:
                 os.tcsetpgrp(0, to_group)
-            return self.can_lend and os.tcgetpgrp(0) == to_group
-        return False
+            return os.tcgetpgrp(0) == to_group
+        except OSError:  # the terminal was closed
+            return False
 
 
 class Child:
@@ -192,8 +200,8 @@ class Child:
 
     Attributes:
         group: the process group ID, which is also the child's PID.
-        is_stopped: set when the child is suspended, and cleared by :meth:`resume`. This process must then suspend itself
-            too, by calling :meth:`suspend_parent` before :meth:`resume`.
+        is_stopped: set when the child is suspended, and cleared by :meth:`resume`. This process must then suspend
+            itself too, by calling :meth:`suspend_parent` before :meth:`resume`.
         exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
 
     Args:
@@ -230,10 +238,10 @@ class Child:
             except PermissionError:
                 time.sleep(POLL_INTERVAL)  # gives init time to reap orphans
                 self.reap()
-                continue
             except ProcessLookupError:
-                pass
-            return False
+                return False
+            else:
+                return False
         return True
 
     def forward_signal(self, number: int) -> None:
@@ -251,19 +259,24 @@ class Child:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
                 if pid == 0:
                     return
-                if pid == self.group and os.WIFSTOPPED(status):
+                if pid != self.group:
+                    continue
+                if os.WIFSTOPPED(status):
                     self._handle_stop(os.WSTOPSIG(status))
-                elif pid == self.group:
+                else:
                     self.exit_code = os.waitstatus_to_exitcode(status)
                     self._terminal.reclaim(self.group)
 
     def _handle_stop(self, number: int) -> None:
         # `fg` gives the terminal to this process without sending a signal if the job is already running, so hand the
         # terminal over lazily, when the child is stopped for trying to use it.
-        if number in _BACKGROUND_IO_STOPS and self._terminal.lend(self.group):
-            self.send_signal(signal.SIGCONT)
-        else:
-            self.is_stopped |= number in _JOB_CONTROL_STOPS
+        if number in _BACKGROUND_IO_STOPS:
+            has_terminal = self._terminal.lend(self.group)
+            if has_terminal:
+                self.send_signal(signal.SIGCONT)
+                return
+        if number in _JOB_CONTROL_STOPS:
+            self.is_stopped = True
 
     def suspend_parent(self) -> None:
         """Suspend this process until the shell resumes the job. The child is still stopped on return.
@@ -309,6 +322,11 @@ def signal_group(group: int, number: int) -> bool:
     return True
 
 
+def group_exists(group: int) -> bool:
+    """Return whether any process is left in a process group."""
+    return signal_group(group, 0)
+
+
 def terminate(group: int, grace: float) -> bool:
     """Send SIGTERM to a process group, then SIGCONT in case the group is stopped.
 
@@ -319,14 +337,18 @@ def terminate(group: int, grace: float) -> bool:
     Returns:
         Whether ``grace`` is positive and the group exists.
     """
-    return grace > 0 and signal_group(group, signal.SIGTERM) and signal_group(group, signal.SIGCONT)
+    if grace <= 0:
+        return False
+    if not signal_group(group, signal.SIGTERM):
+        return False
+    return signal_group(group, signal.SIGCONT)
 
 
 class Watchdog:
     """Watchdog process that terminates the child if this process is killed, or is stopped while the child runs.
 
-    Create the watchdog before starting any threads, because it is forked. The child is only covered once :meth:`watch` has
-    been called: if this process is killed in the microseconds before that, the child keeps running without a lease.
+    Create the watchdog before starting any threads, because it is forked. The child is only covered once :meth:`watch`
+    has been called: if this process is killed in the microseconds before that, the child keeps running without a lease.
 
     Args:
         grace: seconds between SIGTERM and SIGKILL.
@@ -368,6 +390,7 @@ def running_watchdog(grace: float) -> Iterator[Watchdog]:
 
 
 def _run_watchdog(reader: int, grace: float) -> NoReturn:
+    """Run the forked watchdog process, which reads the lines that :class:`Watchdog` writes from ``reader``."""
     try:
         os.setsid()  # Ctrl-C in the terminal must not kill the watchdog
         for number in _TERMINATING:
@@ -378,37 +401,43 @@ def _run_watchdog(reader: int, grace: float) -> NoReturn:
         os._exit(0)
 
 
-def _is_readable(fd: int, timeout: float | None) -> bool:
+def _wait_until_readable(fd: int, timeout: float | None) -> bool:
     """Wait at most ``timeout`` seconds for ``fd`` to be readable. Uses `poll`: `select` rejects descriptors >= 1024."""
     poller = select.poll()
     poller.register(fd, select.POLLIN)
     return bool(poller.poll(None if timeout is None else min(timeout, 3600) * 1000))
 
 
-def _wait_for_trigger(reader: int) -> int:
-    """Block until a process group must be terminated and return its ID, or 0 if there is nothing to terminate."""
-    group, until, rest = 0, inf, b""
+def _wait_for_trigger(reader: int) -> int | None:
+    """Block until a process group must be terminated and return its ID, or ``None`` if there is none to terminate."""
+    group = None
+    deadline = inf
+    partial_line = b""
     while True:
         # Recheck a deadline at least once a second, because poll timeouts don't advance during system suspend.
-        pause = None if until == inf else min(max(until - now(), 0.0), 1.0)
-        if _is_readable(reader, pause):
-            chunk = os.read(reader, 4096)
-            if not chunk:
+        timeout = None if deadline == inf else min(max(deadline - now(), 0.0), 1.0)
+        if not _wait_until_readable(reader, timeout):
+            if now() >= deadline:
                 return group
-            *lines, rest = (rest + chunk).split(b"\n")
-            for line in lines:
-                if line.decode() == _DISMISSED:
-                    return 0
-                number, deadline = line.split()
-                group, until = int(number), float(deadline)
-        elif now() >= until:
+            continue
+
+        chunk = os.read(reader, 4096)
+        if not chunk:  # the parent has died
             return group
+
+        *lines, partial_line = (partial_line + chunk).split(b"\n")
+        for line in lines:
+            if line.decode() == _DISMISSED:
+                return None
+            group_text, deadline_text = line.split()
+            group = int(group_text)
+            deadline = float(deadline_text)
 
 
 def _terminate_then_kill(group: int, grace: float) -> None:
     deadline = time.monotonic() + grace
-    there = terminate(group, grace)
-    while there and time.monotonic() < deadline:
+    is_running = terminate(group, grace)
+    while is_running and time.monotonic() < deadline:
         time.sleep(POLL_INTERVAL)
-        there = signal_group(group, 0)
+        is_running = group_exists(group)
     signal_group(group, signal.SIGKILL)

@@ -6,7 +6,6 @@ import os
 import signal
 from contextlib import suppress
 from datetime import timedelta
-from math import inf
 from typing import TYPE_CHECKING, Any, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
@@ -14,7 +13,7 @@ from redlock._core.types import digest
 from redlock._redlock import now
 from redlock.cli import servers
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, replies_as_json, shell_exit_code
-from redlock.cli.process import POLL_INTERVAL, Child, Signals, Terminal, running_watchdog, signal_group, terminate
+from redlock.cli.process import POLL_INTERVAL, Child, Signals, Terminal, group_exists, running_watchdog, terminate
 from redlock.cli.status import describe_holder
 
 if TYPE_CHECKING:
@@ -24,8 +23,10 @@ if TYPE_CHECKING:
     from redlock import Lease, Redlock, Semaphore
     from redlock.cli.process import Watchdog
 
+# Exit codes. Shells use the last two as well.
 LOST = 76
-NOT_FOUND, NOT_RUNNABLE = 127, 126  # the codes that shells use
+NOT_RUNNABLE = 126
+NOT_FOUND = 127
 
 
 def run(options: argparse.Namespace) -> int:
@@ -39,15 +40,10 @@ def run(options: argparse.Namespace) -> int:
         KeyboardInterrupt: a signal interrupted the wait for the lock.
     """
     out = Output(options)
-    if os.name != "posix":
-        out.error("run requires POSIX process groups, so it works only on Linux, macOS and WSL")
+    if usage_error := _find_usage_error(options):
+        out.error(usage_error)
         return USAGE
-    if options.urls_file == servers.STDIN:
-        out.error("--urls-file=- cannot be used with run, because COMMAND inherits standard input")
-        return USAGE
-    if options.shared and (options.permits > 1 or options.fencing or options.min_hold is not None):
-        out.error("--shared cannot be combined with --permits, --fencing or --min-hold")
-        return USAGE
+
     manager = servers.create_manager(options)
     # Start the watchdog first, because forking is only safe while the process has a single thread.
     with running_watchdog(options.kill_after) as watchdog, Signals() as signals:
@@ -55,6 +51,7 @@ def run(options: argparse.Namespace) -> int:
             lease = signals.call_interruptibly(lambda: _acquire(out, manager, options, signals.wake))
         except CannotObtainLock as error:
             return _report_not_acquired(out, manager, options, error)
+
         held_since = now()
         code = None
         try:
@@ -65,31 +62,55 @@ def run(options: argparse.Namespace) -> int:
     return _report_exit(out, lease, options, held_since, code)
 
 
-def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, wake: Callable[[], None]) -> Lease:
-    """Acquire the lease, printing a message before waiting if the lock is already held."""
+def _find_usage_error(options: argparse.Namespace) -> str | None:
+    if os.name != "posix":
+        return "run requires POSIX process groups, so it works only on Linux, macOS and WSL"
+    if options.urls_file == servers.STDIN:
+        return "--urls-file=- cannot be used with run, because COMMAND inherits standard input"
+    if options.shared and (options.permits > 1 or options.fencing or options.min_hold is not None):
+        return "--shared cannot be combined with --permits, --fencing or --min-hold"
+    return None
 
-    def take(timeout: float | None) -> Lease:
-        name = servers.lock_name(options)
-        terms: dict[str, Any] = {
-            "ttl": timedelta(milliseconds=options.ttl),
-            "timeout": timeout,
-            "min_hold": options.min_hold,
-            "max_hold": options.max_hold,
-            "on_lost": lambda _: wake(),
-            "fencing": options.fencing,
-            "owner": options.owner,
-        }
-        if options.permits > 1:
-            return _acquire_permit(manager.semaphore(name, options.permits, **terms))
-        rwlock = manager.rwlock(name, **terms)
-        if options.shared:
-            return _acquire_permit(rwlock.read)
-        rwlock.write.acquire()
-        return cast("Lease", rwlock.write.lease)
 
-    return _wait_for(
-        take, options.wait, lambda: out.info(f"{options.name}: {_describe_conflict(manager, options)}; waiting")
-    )
+def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, on_lost: Callable[[], None]) -> Lease:
+    """Make one immediate attempt to acquire the lease, then wait for the rest of ``--wait``.
+
+    Prints a message before waiting if the lock is already held. For an outage, the library logs a warning itself.
+    """
+    start = now()
+    try:
+        return _acquire_within(0, manager, options, on_lost)
+    except CannotObtainLock as error:
+        if options.wait == 0:
+            raise
+        if isinstance(error, LockContended):
+            out.info(f"{options.name}: {_describe_conflict(manager, options)}; waiting")
+
+    remaining = None if options.wait is None else max(0.0, start + options.wait - now())
+    return _acquire_within(remaining, manager, options, on_lost)
+
+
+def _acquire_within(
+    timeout: float | None, manager: Redlock, options: argparse.Namespace, on_lost: Callable[[], None]
+) -> Lease:
+    """Acquire a permit, a read lock or a write lock, depending on the options."""
+    name = servers.lock_name(options)
+    lock_options: dict[str, Any] = {
+        "ttl": timedelta(milliseconds=options.ttl),
+        "timeout": timeout,
+        "min_hold": options.min_hold,
+        "max_hold": options.max_hold,
+        "on_lost": lambda _: on_lost(),
+        "fencing": options.fencing,
+        "owner": options.owner,
+    }
+    if options.permits > 1:
+        return _acquire_permit(manager.semaphore(name, options.permits, **lock_options))
+    rwlock = manager.rwlock(name, **lock_options)
+    if options.shared:
+        return _acquire_permit(rwlock.read)
+    rwlock.write.acquire()
+    return cast("Lease", rwlock.write.lease)
 
 
 def _acquire_permit(semaphore: Semaphore) -> Lease:
@@ -99,44 +120,35 @@ def _acquire_permit(semaphore: Semaphore) -> Lease:
     return lease
 
 
-def _wait_for(take: Callable[[float | None], Lease], timeout: float | None, on_contended: Callable[[], None]) -> Lease:
-    """Make one immediate attempt to acquire a lease, then wait. The library logs a warning for an outage in the wait.
-
-    Args:
-        take: acquires the lease within the given timeout, or raises.
-        timeout: the maximum total wait in seconds, or ``None`` to wait indefinitely.
-        on_contended: called before waiting if the first attempt found the lock already held.
-    """
-    start = now()
-    try:
-        return take(0)
-    except CannotObtainLock as error:
-        if timeout == 0:
-            raise
-        if isinstance(error, LockContended):
-            on_contended()
-    return take(None if timeout is None else max(0.0, start + timeout - now()))
-
-
 def _describe_conflict(manager: Redlock, options: argparse.Namespace, *, show_holder: bool = False) -> str:
     """Describe the lock's holder.
 
     Redis is only queried with ``show_holder`` or inside another ``redlock run``, because a slow server would delay the
     start of the wait.
     """
-    around = os.environ.get("REDLOCK_HOLDERS", "").split()
-    with suppress(QuorumUnavailable):
-        if (around or show_holder) and (status := manager.status(servers.lock_name(options))):
-            if any(each.digest in around for each in status.holders):
-                return "held by an enclosing `redlock run`"
-            if show_holder and (holders := [each for each in status.holders if each.permit <= options.permits]):
-                return describe_holder(holders[0]) + (", among others" if holders[1:] else "")
+    enclosing_digests = os.environ.get("REDLOCK_HOLDERS", "").split()
+    if not enclosing_digests and not show_holder:
+        return CONTENDED
+    try:
+        status = manager.status(servers.lock_name(options))
+    except QuorumUnavailable:
+        return CONTENDED
+
+    holders = status.holders if status else ()
+    if any(holder.digest in enclosing_digests for holder in holders):
+        return "held by an enclosing `redlock run`"
+    conflicting = [holder for holder in holders if holder.permit <= options.permits]
+    if show_holder and conflicting:
+        return describe_holder(conflicting[0]) + (", among others" if len(conflicting) > 1 else "")
     return CONTENDED
 
 
 def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namespace, error: CannotObtainLock) -> int:
+    """Report why the lock was not acquired, and return the exit code."""
     if isinstance(error, LockContended):
-        out.info(f"{options.name}: {_describe_conflict(manager, options, show_holder=not (out.quiet or out.json))}")
+        is_printed = not (out.quiet or out.json)
+        conflict = _describe_conflict(manager, options, show_holder=is_printed)
+        out.info(f"{options.name}: {conflict}")
         out.result({"error": "contended", "name": options.name, "servers": replies_as_json(error.servers)})
         return int(options.conflict_exit_code)
     if not isinstance(error, FencingUnavailable):
@@ -146,6 +158,7 @@ def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namesp
 
 
 def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog) -> int:
+    """Start the child process, supervise it until it exits, and return its exit code."""
     try:
         child = Child(options.command, _child_environment(lease, options), Terminal())
     except OSError as error:
@@ -166,30 +179,40 @@ def _supervise(
     Returns:
         The child's exit code, or -n if signal n terminated the child.
     """
-    kill_at = None
+    kill_at = None  # set once the lease is lost and the child has been told to terminate
     while (code := child.exit_code) is None:
-        if child.is_stopped and kill_at is None:
-            watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
-            child.suspend_parent()
-        if kill_at is None and lease.lost.is_set():
-            terminate(child.group, options.kill_after)
-            kill_at = now() + options.kill_after
-            watchdog.watch(child.group, kill_at + 1)
-            _warn_if_unkillable(out, child, options.name)
-        elif kill_at is None:
-            watchdog.watch(child.group, now() + lease.remaining)
+        if kill_at is None:
+            if child.is_stopped:
+                watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
+                child.suspend_parent()
+            if lease.lost.is_set():
+                kill_at = _begin_termination(out, child, options, watchdog)
+            else:
+                watchdog.watch(child.group, now() + lease.remaining)
+
         if kill_at is not None and now() >= kill_at:
             child.send_signal(signal.SIGKILL)
         if child.is_stopped:  # resume the child only after checking the lease
             child.resume()
+
         for number in signals.wait(_time_until_next_check(lease, kill_at)):
             child.forward_signal(number)
         child.reap()
+
     if kill_at is not None:
         _wait_for_group(child, signals, kill_at)
         _warn_if_unkillable(out, child, options.name)
         child.send_signal(signal.SIGKILL)
     return code
+
+
+def _begin_termination(out: Output, child: Child, options: argparse.Namespace, watchdog: Watchdog) -> float:
+    """Tell the child to terminate, and return the time at which it must be killed."""
+    terminate(child.group, options.kill_after)
+    kill_at: float = now() + options.kill_after
+    watchdog.watch(child.group, kill_at + 1)  # in case this process is stopped before then
+    _warn_if_unkillable(out, child, options.name)
+    return kill_at
 
 
 def _time_until_next_check(lease: Lease, kill_at: float | None) -> float:
@@ -201,7 +224,7 @@ def _time_until_next_check(lease: Lease, kill_at: float | None) -> float:
 
 def _wait_for_group(child: Child, signals: Signals, kill_at: float) -> None:
     """Wait until ``kill_at`` at the latest for the rest of the process group, which has also lost the lease."""
-    while signal_group(child.group, 0) and now() < kill_at:
+    while group_exists(child.group) and now() < kill_at:
         signals.wait(POLL_INTERVAL)
         child.reap()
 
@@ -218,19 +241,30 @@ def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, s
     environment.pop("REDLOCK_TOKEN", None)  # may be inherited from an enclosing `redlock run`
     if options.hide_urls:
         environment.pop("REDLOCK_URLS", None)
-    return {**environment, "REDLOCK_TOKEN": str(lease.token)} if options.fencing else environment
+    if options.fencing:
+        environment["REDLOCK_TOKEN"] = str(lease.token)
+    return environment
 
 
 def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, held_since: float, code: int) -> int:
+    """Report how the child exited. Return the child's ``code``, or ``LOST`` if the lease was lost."""
     if not lease.lost:
         out.result({"name": options.name, "exit_code": shell_exit_code(code), "lost": None})
         return code
+
     reason: str = lease.lost.reason or "expired"
-    # The lease expires slightly before `max_hold` elapses, by at most a third of the TTL.
-    longest = inf if options.max_hold is None else options.max_hold
-    if reason == "expired" and now() > held_since + longest - min(options.ttl / 1000, longest) / 3:
+    if reason == "expired" and _has_max_hold_elapsed(options, held_since):
         reason = "--max-hold elapsed"
     code = shell_exit_code(code)
     out.warn(f"error: {options.name}: the lock was lost ({reason}); the command exited with code {code}")
     out.result({"name": options.name, "error": "lost", "reason": reason, "exit_code": code, "lost": reason})
     return LOST
+
+
+def _has_max_hold_elapsed(options: argparse.Namespace, held_since: float) -> bool:
+    max_hold: float | None = options.max_hold
+    if max_hold is None:
+        return False
+    # The lease expires slightly before `max_hold` elapses, by at most a third of the TTL.
+    ttl: float = min(options.ttl / 1000, max_hold)
+    return now() > held_since + max_hold - ttl / 3

@@ -14,7 +14,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     import argparse
 
-    from redlock._redlock import Operation, Outcome
+    from redlock._redlock import Outcome
 
 STDIN = "-"
 
@@ -40,7 +40,8 @@ def urls(options: argparse.Namespace) -> list[str]:
 
 
 def _given_urls(options: argparse.Namespace) -> list[str]:
-    given = [*(getattr(options, "urls", None) or ()), *(options.redis or ()), *(options.more_redis or ())]
+    positional = getattr(options, "urls", None)  # only `doctor` accepts these
+    given = [*(positional or ()), *(options.redis or ()), *(options.more_redis or ())]
     if given:
         return given
     if options.urls_file is not None:
@@ -59,7 +60,8 @@ def _read_urls_file(path: str) -> list[str]:
         text = sys.stdin.read() if path == STDIN else Path(path).read_text()
     except OSError as error:
         raise ValueError(f"--urls-file: {error.strerror}") from None  # omit the path, in case a URL was passed
-    found = [url for line in text.splitlines() if not line.lstrip().startswith("#") for url in split_urls(line)]
+    lines = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
+    found = [url for line in lines for url in split_urls(line)]
     if not found:
         raise ValueError(f"--urls-file: no URLs in {path}")
     return found
@@ -79,8 +81,14 @@ def create_manager(
         Warning: the URLs cannot be used together, for example because a server is listed twice.
         ValueError: a URL is invalid, or :func:`urls` failed.
     """
-    guards = {"min_replicas": options.min_replicas, "restart_guard": options.restart_guard}
-    return Redlock(validate_urls(urls(options)), retry_count, retry_delay, prefix=os.fsencode(options.prefix), **guards)
+    return Redlock(
+        validate_urls(urls(options)),
+        retry_count,
+        retry_delay,
+        prefix=os.fsencode(options.prefix),
+        min_replicas=options.min_replicas,
+        restart_guard=options.restart_guard,
+    )
 
 
 def validate_urls(given: list[str]) -> list[str]:
@@ -98,12 +106,17 @@ def validate_urls(given: list[str]) -> list[str]:
 
 
 def _find_url_error(url: str) -> str | None:
+    """Return what is wrong with ``url``, without quoting it, or ``None`` if it is valid."""
     scheme, _, rest = url.partition("://")
     if scheme not in _SCHEMES:
         return f"unsupported URL scheme; expected one of {', '.join(_SCHEMES)}"
+
     authority = re.split("[/?#]", rest)[0]
-    if not scheme.endswith("unix") and "@" in rest[len(authority) :].partition("=")[0]:
+    # A raw "/", "?" or "#" in a password ends the authority early, leaving the "@" in the path or an option name.
+    path_and_option_name = rest[len(authority) :].partition("=")[0]
+    if "@" in path_and_option_name and not scheme.endswith("unix"):
         return _CANNOT_PARSE
+
     try:
         Redlock([url])
     except Warning as warning:
@@ -119,14 +132,8 @@ def lock_name(options: argparse.Namespace) -> bytes:
     return os.fsencode(options.name)
 
 
-def run_operation(manager: Redlock, operation: Operation) -> tuple[Outcome, list[tuple[str, str]]]:
-    """Run an operation and return the outcome with each server's reply, which the public API does not expose."""
-    outcome = manager._redlock_route().run(operation)
-    return outcome, replies(outcome)
-
-
 def replies(outcome: Outcome) -> list[tuple[str, str]]:
-    """Return each server's name and reply."""
+    """Return each server's name and reply, which the public API does not expose."""
     return list(zip(outcome.names, outcome.votes, strict=False))
 
 

@@ -20,14 +20,15 @@ if TYPE_CHECKING:
 
     from redlock import Holder, LockStatus
 
-# Seconds before progress is first shown, and between updates.
-PROGRESS_DELAY, PROGRESS_INTERVAL = 0.5, 0.1
+PROGRESS_DELAY = 0.5  # seconds before progress is first shown
+PROGRESS_INTERVAL = 0.1  # seconds between updates
 _HEADINGS = ("NAME", "HOLDER", ">AGE", ">LEFT", ">WAITING", ">SERVERS")
 
 
 def status(options: argparse.Namespace) -> int:
     """Run ``redlock status`` and return the exit code."""
-    out, manager = Output(options), servers.create_manager(options)
+    out = Output(options)
+    manager = servers.create_manager(options)
     try:
         lock = manager.status(servers.lock_name(options))
     except QuorumUnavailable as error:
@@ -41,16 +42,17 @@ def status(options: argparse.Namespace) -> int:
 
 def list_locks(options: argparse.Namespace) -> int:
     """Run ``redlock list`` and return the exit code."""
-    out, manager = Output(options), servers.create_manager(options)
+    out = Output(options)
+    manager = servers.create_manager(options)
     try:
         with _Progress() as progress:
-            lock = manager.locks(os.fsencode(options.pattern), on_progress=progress.show)
+            locks = manager.locks(os.fsencode(options.pattern), on_progress=progress.show)
     except QuorumUnavailable as error:
         return out.outage(options.pattern, error.servers)
     server_count = len(servers.names(manager))
-    rows = [row for each in lock for row in _rows(each, server_count)]
+    rows = [row for lock in locks for row in _rows(lock, server_count)]
     text = format_table(_HEADINGS, rows, color=use_color()) if rows else "no locks"
-    out.result({"locks": [as_json(each) for each in lock]}, text)
+    out.result({"locks": [as_json(lock) for lock in locks]}, text)
     return SUCCESS
 
 
@@ -58,7 +60,8 @@ class _Progress:
     """Terminal progress line that counts scanned keys during a slow listing. Erased on exit."""
 
     def __init__(self) -> None:
-        self._next_update_at, self._width = time.monotonic() + PROGRESS_DELAY, 0
+        self._next_update_at = time.monotonic() + PROGRESS_DELAY
+        self._width = 0
 
     def __enter__(self) -> _Progress:  # noqa: PYI034 - `Self` needs Python 3.11
         return self
@@ -70,7 +73,8 @@ class _Progress:
     def show(self, keys: int) -> None:
         if time.monotonic() >= self._next_update_at and sys.stderr.isatty():
             text = f"scanning: {keys:,} keys so far"
-            self._next_update_at, self._width = time.monotonic() + PROGRESS_INTERVAL, len(text)
+            self._next_update_at = time.monotonic() + PROGRESS_INTERVAL
+            self._width = len(text)
             self._write(text)
 
     @staticmethod
@@ -80,21 +84,27 @@ class _Progress:
 
 def describe(lock: LockStatus, server_count: int) -> str:
     """Format a lock's status as text. ``server_count`` is the total number of servers."""
-
-    def hold(holder: Holder) -> str:
-        left = "never expires" if holder.remaining is None else f"{_format_seconds(holder.remaining)} left"
-        return f"{describe_holder(holder)}, {left}" + (
-            f", on {holder.servers} of {server_count} servers" if server_count > 1 else ""
-        )
-
     name = printable(_decode_name(lock))
     waiting = f"; {_format_count(lock.waiting, 'process', 'processes')} waiting" if lock.waiting else ""
     if not has_permits_or_readers(lock):
-        return f"{name}: {hold(lock.holders[0])}{waiting}"
-    places = "".join(f"\n  {_holder_label(each)}: {hold(each)}" for each in lock.holders)
+        return f"{name}: {_describe_hold(lock.holders[0], server_count)}{waiting}"
+
     if lock.holders[0].state == "shared":
-        return f"{name}: {_format_count(len(lock.holders), 'reader', 'readers')}{waiting}{places}"
-    return f"{name}: {_format_count(len(lock.holders), 'permit', 'permits')} held{waiting}{places}"
+        summary = _format_count(len(lock.holders), "reader", "readers")
+    else:
+        summary = _format_count(len(lock.holders), "permit", "permits") + " held"
+    lines = [f"{name}: {summary}{waiting}"]
+    lines += [f"  {_holder_label(holder)}: {_describe_hold(holder, server_count)}" for holder in lock.holders]
+    return "\n".join(lines)
+
+
+def _describe_hold(holder: Holder, server_count: int) -> str:
+    """Format a holder, its remaining time and, with several servers, how many of them have its lock."""
+    remaining = "never expires" if holder.remaining is None else f"{_format_seconds(holder.remaining)} left"
+    text = f"{describe_holder(holder)}, {remaining}"
+    if server_count > 1:
+        text += f", on {holder.servers} of {server_count} servers"
+    return text
 
 
 def describe_holder(holder: Holder) -> str:
@@ -102,9 +112,9 @@ def describe_holder(holder: Holder) -> str:
     if holder.since is None:
         return f"held by {holder}"
     since = f"since {holder.since:%Y-%m-%d %H:%M:%S} UTC ({_format_seconds(holder.age)} ago)"
-    return (
-        f"released by {holder}, kept by min_hold {since}" if holder.state == "min_hold" else f"held by {holder} {since}"
-    )
+    if holder.state == "min_hold":
+        return f"released by {holder}, kept by min_hold {since}"
+    return f"held by {holder} {since}"
 
 
 def as_json(lock: LockStatus) -> dict[str, Any]:
@@ -131,14 +141,13 @@ def _rows(lock: LockStatus, server_count: int) -> Iterator[tuple[str, ...]]:
             f"{holder.servers}/{server_count}",
         )
 
-    name, waiting = (
-        printable(_decode_name(lock)),
-        _format_count(lock.waiting, "process", "processes") if lock.waiting else "",
-    )
+    name = printable(_decode_name(lock))
+    waiting = _format_count(lock.waiting, "process", "processes") if lock.waiting else ""
     if has_permits_or_readers(lock):
         kind = "reader" if lock.holders[0].state == "shared" else "holder"
         yield name, _format_count(len(lock.holders), kind, f"{kind}s"), "", "", waiting, ""
-        yield from (row(f"  {_holder_label(each)}", each, "") for each in lock.holders)
+        for holder in lock.holders:
+            yield row(f"  {_holder_label(holder)}", holder, "")
     else:
         yield row(name, lock.holders[0], waiting)
 
@@ -160,5 +169,5 @@ def _format_seconds(seconds: float | None) -> str:
     return format_duration(None if seconds is None else seconds * 1000)
 
 
-def _format_count(number: int, one: str, several: str) -> str:
-    return f"{number} {one if number == 1 else several}"
+def _format_count(number: int, singular: str, plural: str) -> str:
+    return f"{number} {singular if number == 1 else plural}"
