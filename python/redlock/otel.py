@@ -11,7 +11,7 @@ import weakref
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from opentelemetry import metrics, trace
 from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
@@ -21,6 +21,9 @@ from redlock import AsyncRedlock, Redlock, __version__
 from redlock._core.registry import Registry
 from redlock._core.types import as_text
 from redlock.instrumentation import Call, Hook
+
+if TYPE_CHECKING:
+    from redlock._redlock import Counters
 
 __all__ = ["hook", "instrument"]
 
@@ -49,12 +52,15 @@ def instrument(
         meter_provider: The provider for metrics. Defaults to the global meter provider.
     """
     manager.hooks = [*manager.hooks, hook(tracer_provider)]
+
     is_global = meter_provider in (None, metrics.get_meter_provider())
-    new_counts = _Counts()
     # Use the `metrics` module as the key for the global provider, which may not be set until later.
-    counts = _COUNTS.setdefault(metrics if is_global else meter_provider, new_counts)
+    provider_key = metrics if is_global else meter_provider
+    new_counts = _Counts()
+    counts = _COUNTS.setdefault(provider_key, new_counts)
     counts.add(manager)
-    if counts is new_counts:
+
+    if counts is new_counts:  # this is the provider's first manager
         meter = metrics.get_meter("redlock", __version__, meter_provider)
         meter.create_observable_gauge("redlock.held", [counts.held], description="Leases held now.")
         meter.create_observable_counter("redlock.calls", [counts.calls], description="Calls for a lock.")
@@ -113,8 +119,8 @@ class _Counts:
     """
 
     def __init__(self) -> None:
-        self._managers: dict[Any, weakref.ref[Any]] = {}  # keyed by each manager's counters
-        self._retired_totals: Counter[str] = Counter()
+        self._managers: dict[Counters, weakref.ref[Redlock | AsyncRedlock]] = {}
+        self._retired_totals: Counter[str] = Counter()  # of the managers that were garbage-collected
 
     def add(self, manager: Redlock | AsyncRedlock) -> None:
         """Include a manager in the totals, without keeping it alive."""
@@ -123,7 +129,8 @@ class _Counts:
             self._managers[manager._redlock_state.counters] = weakref.ref(manager)
 
     def held(self, _: CallbackOptions) -> Iterable[Observation]:
-        return [Observation(sum(len(Registry.current().held(counters)) for counters in self._managers.copy()))]
+        held = sum(len(Registry.current().held(counters)) for counters in self._managers.copy())
+        return [Observation(held)]
 
     def lost(self, _: CallbackOptions) -> Iterable[Observation]:
         return [Observation(self._sum("lost"))]
@@ -134,13 +141,15 @@ class _Counts:
     def _sum(self, name: str) -> int:
         with _MUTEX:
             self._retire_dead_managers()
-            total: int = sum((counters.totals()[name] for counters in self._managers), self._retired_totals[name])
-            return total
+            return self._retired_totals[name] + sum(counters.totals()[name] for counters in self._managers)
 
     def _retire_dead_managers(self) -> None:
-        for counters in [counters for counters, manager in self._managers.items() if manager() is None]:
+        """Move the counts of garbage-collected managers to ``_retired_totals``. The caller holds ``_MUTEX``."""
+        dead = [counters for counters, manager in self._managers.items() if manager() is None]
+        for counters in dead:
             del self._managers[counters]
             self._retired_totals.update({name: counters.totals()[name] for name in (*_OUTCOMES, "lost")})
 
 
+# The totals of each meter provider.
 _COUNTS: weakref.WeakKeyDictionary[Any, _Counts] = weakref.WeakKeyDictionary()

@@ -76,14 +76,17 @@ def _run(binary: str, options: argparse.Namespace) -> Score:
         # Clean up the servers even if the terminal is closed or a supervisor terminates the demo.
         stack.enter_context(signal_handler(_exit, signal.SIGTERM, signal.SIGHUP))
         stack.enter_context(signal_handler(signal.default_int_handler, signal.SIGINT))
+
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="redlock-demo-")))
         servers = stack.enter_context(running_servers(binary, directory))
         workers = stack.enter_context(contextlib.closing(Workers(options.workers, servers, directory)))
         # Runs first on exit, so that a second Ctrl-C cannot interrupt the cleanup.
         stack.callback(signal.signal, signal.SIGINT, signal.SIG_IGN)
+
         workers.wait_ready()
         with _create_view(score, servers, options) as view:
             _run_steps(workers, servers, score, view, options.seconds)
+
         workers.stop()
         for section in workers.reports(timeout=5):
             score.add(section)
@@ -98,7 +101,8 @@ def _exit(signum: int, _frame: object) -> None:
 def _create_view(score: Score, servers: Sequence[Server], options: argparse.Namespace) -> View:
     if not options.plain and sys.stdout.isatty():
         if importlib.util.find_spec("rich"):
-            view: View = importlib.import_module("redlock.demo.live").LiveView(score, servers, options.seconds)
+            live = importlib.import_module("redlock.demo.live")
+            view: View = live.LiveView(score, servers, options.seconds)
             return view
         print("(for the live table: pip install 'redlock-rs[demo]')")
     return PlainView(score)

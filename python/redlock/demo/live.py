@@ -11,7 +11,7 @@ from rich.table import Table
 from rich.text import Text
 
 from redlock._core.types import Self
-from redlock.demo.score import Phase, Score, Step
+from redlock.demo.score import Score, Step
 from redlock.demo.servers import Server
 
 STATES = {
@@ -34,7 +34,9 @@ class LiveView:
     """
 
     def __init__(self, score: Score, servers: Sequence[Server], seconds: float) -> None:
-        self._score, self._servers, self._seconds = score, servers, seconds
+        self._score = score
+        self._servers = servers
+        self._seconds = seconds
         self._text = ""
         # No refresh thread is needed, because the table only changes in `update`.
         self._live = Live(auto_refresh=False, redirect_stdout=False, redirect_stderr=False)
@@ -87,22 +89,21 @@ class LiveView:
 
     def _phase_table(self) -> Table:
         table = _table("phase", ">sections", ">lock+unlock p50 ms", ">  p99 ms")
-        now = self._score.phases.index(self._score.phase)
+        current = self._score.phases.index(self._score.phase)
         for number, phase in enumerate(self._score.phases):
-            if number > now:
-                table.add_row(phase.title, style="bright_black")
+            if number < current:
+                table.add_row(phase.title, *phase.row())
+            elif number == current:
+                table.add_row(f"{phase.title} ◂", *phase.row(), style="bold")
             else:
-                table.add_row(_marked(phase, on=number == now), *phase.row(), style="bold" if number == now else "")
+                table.add_row(phase.title, style="bright_black")
         return table
 
     def _tally(self) -> Text:
-        sections, overlaps = self._score.sections.total(), self._score.overlaps
+        sections = self._score.sections.total()
+        overlaps = self._score.overlaps
         style = "bold white on red" if overlaps else "bold green"
         return Text(f" {sections} critical sections, {overlaps} overlaps ", style)
-
-
-def _marked(phase: Phase, *, on: bool) -> str:
-    return f"{phase.title} ◂" if on else phase.title
 
 
 def _table(*headings: str) -> Table:

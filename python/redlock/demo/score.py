@@ -24,7 +24,11 @@ class Step(NamedTuple):
 STEPS = (
     Step("all five servers are up", "all five up", lambda _: None),
     Step("server 2 is killed (SIGKILL) and loses its locks", "one killed", lambda servers: servers[1].kill()),
-    Step("server 4 is frozen (SIGSTOP) and stops responding", "one killed, one frozen", lambda m: m[3].freeze()),
+    Step(
+        "server 4 is frozen (SIGSTOP) and stops responding",
+        "one killed, one frozen",
+        lambda servers: servers[3].freeze(),
+    ),
     Step("server 2 restarts with no data", "one back, one frozen", lambda servers: servers[1].start()),
     Step("server 4 resumes (SIGCONT)", "all five up again", lambda servers: servers[3].resume()),
 )
@@ -54,7 +58,15 @@ def _format_percentile(sample: Sequence[float], percent: int) -> str:
 
 @dataclass
 class Score:
-    """Totals of the workers' reports. ``phase`` is the current phase."""
+    """Totals of the workers' reports.
+
+    Attributes:
+        phases: one phase for each of ``STEPS``.
+        phase: the current phase.
+        sections: the number of completed critical sections, by lock name.
+        last: the most recent critical section, by lock name.
+        overlaps: how often a lock had two holders.
+    """
 
     phases: list[Phase]
     phase: Phase
@@ -67,7 +79,8 @@ class Score:
         self.phase.sections += 1
         self.phase.lock_unlock_ms.append(section.lock_unlock_ms)
         self.sections[section.lock] += 1
-        self.overlaps += not section.was_exclusive
+        if not section.was_exclusive:
+            self.overlaps += 1
         self.last[section.lock] = section
 
     def reconcile(self, counted: int) -> None:

@@ -39,8 +39,9 @@ def _run_worker(worker: int, urls: list[str], directory: str, pipe: Connection) 
     logging.getLogger("redlock").addHandler(logging.NullHandler())
     dlm = Redlock(urls, retry_count=20, retry_delay=0.05)
     rng = random.Random(worker)  # noqa: S311 - picks locks and hold times, which are not secret
-    _time_lock_unlock(dlm, f"demo:own:{worker}")
+    _time_lock_unlock(dlm, f"demo:own:{worker}")  # opens the connections
     pipe.send(READY)
+
     while not pipe.poll():
         lock_unlock_ms = _time_lock_unlock(dlm, f"demo:own:{worker}")
         name = rng.choice(LOCKS)
@@ -86,15 +87,18 @@ class Workers:
         for name in LOCKS:
             (directory / name).write_text(f"0 {FREE}")
         urls = [server.url for server in servers]
+
         # Spawn workers instead of forking. They ignore Ctrl-C from the start, because the demo stops them itself.
         context = multiprocessing.get_context("spawn")
         with signal_handler(signal.SIG_IGN, signal.SIGINT):
             for worker in range(1, count + 1):
-                ours, theirs = context.Pipe()
-                process = context.Process(target=_run_worker, args=(worker, urls, str(directory), theirs), daemon=True)
+                demo_end, worker_end = context.Pipe()
+                process = context.Process(
+                    target=_run_worker, args=(worker, urls, str(directory), worker_end), daemon=True
+                )
                 process.start()
-                theirs.close()
-                self._pipes.append(ours)
+                worker_end.close()
+                self._pipes.append(demo_end)
                 self._processes.append(process)
 
     def wait_ready(self) -> None:
@@ -152,9 +156,11 @@ def signal_handler(
     handler: Callable[[int, FrameType | None], object] | signal.Handlers, *signums: int
 ) -> Iterator[None]:
     """Install ``handler`` for the given signals for the duration of the ``with`` block."""
-    previous = [(signum, signal.signal(signum, handler)) for signum in signums]
+    previous_handlers = {}
+    for signum in signums:
+        previous_handlers[signum] = signal.signal(signum, handler)
     try:
         yield
     finally:
-        for signum, former in previous:
-            signal.signal(signum, former)
+        for signum, previous in previous_handlers.items():
+            signal.signal(signum, previous)
