@@ -8,7 +8,7 @@ from redis.backoff import NoBackoff
 from redis.connection import AbstractConnection
 from redis.retry import Retry
 
-from redlock._clients.redis_py.clients import client, connect
+from redlock._clients.redis_py.clients import create_client, create_clients
 from redlock._core.checks import parameters_of
 from redlock.cli.servers import validate_urls
 
@@ -27,7 +27,7 @@ def create_probes(given: list[str], timeout: float) -> list[Any]:
     Raises:
         ValueError: a URL is invalid.
     """
-    clients: list[Any] = list(connect(validate_urls(given), client))
+    clients: list[Any] = list(create_clients(validate_urls(given), create_client))
     for each in clients:
         settings = each.connection_pool.connection_kwargs
         for name in ("socket_timeout", "socket_connect_timeout"):

@@ -19,10 +19,10 @@ class RedisPy:
     This namespace is a class because a type annotation cannot name a module.
     """
 
-    connect = staticmethod(clients.connect)
-    client = staticmethod(clients.client)
-    async_client = staticmethod(clients.async_client)
-    readable_client = staticmethod(clients.readable_client)
+    create_clients = staticmethod(clients.create_clients)
+    create_client = staticmethod(clients.create_client)
+    create_async_client = staticmethod(clients.create_async_client)
+    create_settings_client = staticmethod(clients.create_settings_client)
 
     endpoint_of = staticmethod(endpoints.endpoint_of)
     delegated_endpoint = staticmethod(endpoints.delegated_endpoint)
@@ -33,7 +33,7 @@ class RedisPy:
 
     is_pristine = staticmethod(patches.is_pristine)
     method_snapshot = staticmethod(patches.method_snapshot)
-    pristine_client = staticmethod(patches.pristine_client)
+    create_pristine_client = staticmethod(patches.create_pristine_client)
 
     error_text = staticmethod(redaction.error_text)
 

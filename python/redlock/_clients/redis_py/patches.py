@@ -6,7 +6,7 @@ from typing import Any
 
 import redis
 
-from redlock._clients.redis_py.clients import client, redis_module
+from redlock._clients.redis_py.clients import create_client, redis_module
 from redlock._clients.redis_py.introspection import PATCHABLE_METHODS, is_library_method
 from redlock._clients.redis_py.settings import connection_settings
 from redlock._core.types import Item, Snapshot
@@ -31,13 +31,13 @@ def is_pristine() -> bool:
     return all(map(is_library_method, _get_parsing_functions(redis)))
 
 
-def pristine_client(item: Item) -> Any:
+def create_pristine_client(item: Item) -> Any:
     """Create a real client for an item that was parsed before a test patched ``redis.StrictRedis``."""
     client_class = redis.client.Redis
     pool_class = redis.connection.ConnectionPool
-    made: Any = client(item, client_class, lambda url: client_class(connection_pool=pool_class.from_url(url)))
-    made.auto_close_connection_pool = True  # as `from_url` does
-    return made
+    client: Any = create_client(item, client_class, lambda url: client_class(connection_pool=pool_class.from_url(url)))
+    client.auto_close_connection_pool = True  # as `from_url` does
+    return client
 
 
 def method_snapshot(clients: Collection[Any]) -> Snapshot | None:
