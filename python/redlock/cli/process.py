@@ -32,7 +32,7 @@ def _available_signals(*names: str) -> tuple[signal.Signals, ...]:
 
 # Signals that terminate a process by default. They are forwarded to the child, or interrupt the wait for the lock.
 _TERMINATING = _available_signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGBREAK")
-# Signals that only wake up this process: the child has changed state, or the terminal was resized.
+# SIGCHLD wakes up this process when the child exits or stops. SIGWINCH, for a resized terminal, is forwarded.
 _INFORMATIONAL = _available_signals("SIGCHLD", "SIGWINCH")
 # Signals that Python or this module ignores. Their default handling is restored in the child.
 _RESTORED = _available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
