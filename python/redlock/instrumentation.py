@@ -65,7 +65,7 @@ class Hook(Protocol):
 
 
 @contextmanager
-def reported(hooks: Sequence[Hook], call: Call) -> Iterator[Call]:
+def enter_hooks(hooks: Sequence[Hook], call: Call) -> Iterator[Call]:
     """Enter the context manager of each hook around the ``with`` body."""
     with ExitStack() as contexts:
         for hook in hooks:
