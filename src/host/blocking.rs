@@ -24,7 +24,7 @@ use crate::sync::{self, thread};
 ///
 /// While the machine is suspended, the `poll` timeout stops but the deadline clock keeps running, so the clock must be
 /// read at least this often. The waiting thread checks for exceptions and for warnings to log at the same interval.
-const MAX_WAIT: Duration = Duration::from_millis(250);
+const MAX_CALLER_WAIT: Duration = Duration::from_millis(250);
 
 /// Most replies arrive within this time. Checking for signals is only worth the cost during a longer wait.
 const SHORT_WAIT: Duration = Duration::from_millis(20);
@@ -62,21 +62,21 @@ where
 {
     let (cancel, cancelled) = oneshot::channel();
     let mut cancel = Some(cancel);
-    let mut interrupted = None;
+    let mut interruption = None;
     let mut result = session.start(|context| operation(context, cancelled.fuse()));
     loop {
         session.turn();
-        match (result.try_recv(), interrupted.take()) {
+        match (result.try_recv(), interruption.take()) {
             (Ok(value), None) => return Completion::Finished(value),
-            (Ok(value), Some(why)) => return Completion::Interrupted(value, why),
-            (Err(TryRecvError::Empty), why) => interrupted = why,
+            (Ok(value), Some(error)) => return Completion::Interrupted(value, error),
+            (Err(TryRecvError::Empty), error) => interruption = error,
             (Err(TryRecvError::Closed), _) => unreachable!("a started operation always sends a result"),
         }
-        if let Err(why) = wait_once(session, &mut wait) {
+        if let Err(error) = wait_once(session, &mut wait) {
             if getpid() != pid {
-                return Completion::Abandoned(why);
+                return Completion::Abandoned(error);
             }
-            interrupted = Some(why);
+            interruption = Some(error);
             session.handle().deferrals().clear();
             if let Some(cancel) = cancel.take() {
                 _ = cancel.send(());
@@ -103,35 +103,35 @@ pub fn wait_once<E>(
     session: &Session,
     wait: &mut impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
 ) -> Result<(), E> {
-    let all = session.wait();
+    let awaited = session.wait();
     let now = BootClock.now();
-    let timeout = all.deadline.map_or(MAX_WAIT, |deadline| deadline.since(now).min(MAX_WAIT));
-    wait(&all.sources, timeout)
+    let timeout = awaited.deadline.map_or(MAX_CALLER_WAIT, |deadline| deadline.since(now).min(MAX_CALLER_WAIT));
+    wait(&awaited.sources, timeout)
 }
 
 /// Wraps `wait` in a wait function for [`run`] that also checks for signals.
 ///
 /// `wait` returns whether a source became ready. A signal that arrives just before a wait does not interrupt that wait,
-/// so `look` is called to check for signals whenever a wait turns out to be long, and periodically between short waits.
-/// `longest` caps the duration of a long wait.
+/// so `check_signals` is called to check for signals whenever a wait turns out to be long, and periodically between short waits.
+/// `long_wait` caps the duration of a long wait.
 pub fn with_signal_checks<E>(
-    longest: Duration,
+    long_wait: Duration,
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<bool, E>,
-    mut look: impl FnMut() -> Result<(), E>,
+    mut check_signals: impl FnMut() -> Result<(), E>,
 ) -> impl FnMut(&[Arc<Source>], Duration) -> Result<(), E> {
-    let mut looked = BootClock.now();
-    let mut is_long = false;
+    let mut checked_at = BootClock.now();
+    let mut is_long_wait = false;
     move |sources, timeout| {
-        let ready = wait(sources, timeout.min(if is_long { longest } else { SHORT_WAIT }))?;
+        let ready = wait(sources, timeout.min(if is_long_wait { long_wait } else { SHORT_WAIT }))?;
         // Return before the long wait, so that the caller checks for a result. A parked thread that is woken just as a
         // short wait times out cannot distinguish the wake-up from the timeout.
-        is_long = !ready;
+        is_long_wait = !ready;
         let now = BootClock.now();
-        if ready && now.since(looked) < SHORT_WAIT {
+        if ready && now.since(checked_at) < SHORT_WAIT {
             return Ok(());
         }
-        looked = now;
-        look()
+        checked_at = now;
+        check_signals()
     }
 }
 
@@ -142,11 +142,11 @@ pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
     if !sources.is_empty() || os::receives_signals() {
         return poll_then(sources, timeout, || ());
     }
-    let end = BootClock.now().after(timeout);
+    let deadline = BootClock.now().after(timeout);
     if !timeout.is_zero() {
         thread::park_timeout(timeout);
     }
-    Ok(BootClock.now() < end)
+    Ok(BootClock.now() < deadline)
 }
 
 /// Returns a function that any other thread can call to wake the current thread from [`poll`].
@@ -159,14 +159,14 @@ pub fn host_waker() -> Option<HostWaker> {
     (!os::receives_signals()).then(|| Arc::new(move || thread.unpark()) as HostWaker)
 }
 
-/// Waits like [`poll`], but never parks the thread. Calls `woke` after the wait, before marking the sources as ready.
-pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, woke: impl FnOnce()) -> Result<bool, Errno> {
+/// Waits like [`poll`], but never parks the thread. Calls `after_wait` after the wait, before marking the sources as ready.
+pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, after_wait: impl FnOnce()) -> Result<bool, Errno> {
     let mut fds: Vec<PollFd<'_>> =
         sources.iter().map(|source| PollFd::new(source.socket(), interest(source))).collect();
     let timeout =
         Timespec { tv_sec: timeout.as_secs().cast_signed(), tv_nsec: timeout.subsec_nanos().cast_signed().into() };
     let ready = sync::poll(&mut fds, Some(&timeout));
-    woke();
+    after_wait();
     let ready = ready? > 0;
     let broken = PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL;
     for (source, fd) in sources.iter().zip(&fds) {
@@ -198,8 +198,9 @@ mod tests {
             send.take().expect("should not wait again once there is a result").send(()).unwrap();
             Ok::<_, ()>(false)
         };
-        let ended = run(&mut session, getpid(), |_, _| receiver, with_signal_checks(Duration::MAX, wait, || Ok(())));
-        assert!(matches!(ended, Completion::Finished(Ok(()))));
+        let completion =
+            run(&mut session, getpid(), |_, _| receiver, with_signal_checks(Duration::MAX, wait, || Ok(())));
+        assert!(matches!(completion, Completion::Finished(Ok(()))));
     }
 
     #[test]
@@ -214,28 +215,28 @@ mod tests {
             }
             reason
         };
-        let ended = run(&mut session, getpid(), |_, _| receiver, wait);
-        assert!(matches!(ended, Completion::Interrupted(Ok(()), "last")));
+        let completion = run(&mut session, getpid(), |_, _| receiver, wait);
+        assert!(matches!(completion, Completion::Interrupted(Ok(()), "last")));
     }
 
     /// Every wait is capped regardless of the next deadline, because the clock may jump while nothing else happens.
     #[test]
     fn wait_is_capped() {
-        for rest in [Some(Duration::from_secs(3600)), None] {
+        for delay in [Some(Duration::from_secs(3600)), None] {
             let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
             let mut waits = Vec::new();
             let operation = |context: SessionContext, cancel: Cancel| async move {
-                match rest {
-                    Some(rest) => _ = futures_util::future::select(context.handle().sleep(rest), cancel).await,
+                match delay {
+                    Some(delay) => _ = futures_util::future::select(context.handle().sleep(delay), cancel).await,
                     None => _ = cancel.await,
                 }
             };
-            let ended = run(&mut session, getpid(), operation, |_, timeout| {
+            let completion = run(&mut session, getpid(), operation, |_, timeout| {
                 waits.push(timeout);
                 if waits.len() < 3 { Ok(()) } else { Err("enough") }
             });
-            assert!(matches!(ended, Completion::Interrupted((), "enough")));
-            assert_eq!(waits, [MAX_WAIT; 3]);
+            assert!(matches!(completion, Completion::Interrupted((), "enough")));
+            assert_eq!(waits, [MAX_CALLER_WAIT; 3]);
         }
     }
 }

@@ -25,7 +25,7 @@ use crate::runtime::{HostWaker, Source};
 /// How many times an operation is submitted to the driver. A panic in the driver aborts all of its operations,
 /// including unrelated ones. If hundreds of them fell back to their own threads, the process could run out of
 /// descriptors.
-const TRIES: usize = 2;
+const MAX_SUBMISSIONS: usize = 2;
 
 impl ProcessPool {
     /// Runs a lock-waiting `operation` on the driver thread, or on the calling thread if the driver is unavailable.
@@ -43,7 +43,7 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait)
-            .unwrap_or_else(|| self.run(None, Duration::ZERO, operation, wait))
+            .unwrap_or_else(|| self.run_ignoring_limits(None, Duration::ZERO, operation, wait))
     }
 
     /// Runs an `operation` that releases a lock.
@@ -63,14 +63,14 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         if self.contention.has_waiters(&lock_state.resources)
-            && let Some(ended) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait)
+            && let Some(completion) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait)
         {
-            return ended;
+            return completion;
         }
         self.run_operation(Some(&lock_state.key), reply_timeout, host_waker, operation, wait)
     }
 
-    /// Runs an operation on the calling thread, like `ProcessPool::try_run`. Falls back to the driver if active threads
+    /// Runs an operation on the calling thread, like `ProcessPool::run_within_limits`. Falls back to the driver if active threads
     /// already use too many descriptors or connections.
     pub fn run_operation<T, E, F>(
         self: &Arc<Self>,
@@ -84,9 +84,9 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        self.try_run(key, reply_timeout, operation.clone(), &mut wait)
+        self.run_within_limits(key, reply_timeout, operation.clone(), &mut wait)
             .or_else(|| self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait))
-            .unwrap_or_else(|| self.run(key, reply_timeout, operation, wait))
+            .unwrap_or_else(|| self.run_ignoring_limits(key, reply_timeout, operation, wait))
     }
 
     /// Runs an operation over the driver's connections, on behalf of a session that has none.
@@ -99,15 +99,15 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
         O: FnOnce(SessionContext, Cancel) -> F + Send + 'static,
     {
-        let posted = self.post(driver::current(), operation);
-        async move { posted?.result(cancel).await }.boxed()
+        let submitted = self.submit(driver::current(), operation);
+        async move { submitted?.result(cancel).await }.boxed()
     }
 
-    fn post<T, F>(
+    fn submit<T, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Send + 'static,
-    ) -> Option<Posted<T>>
+    ) -> Option<Submitted<T>>
     where
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
@@ -115,7 +115,7 @@ impl ProcessPool {
         let ((done, result), (cancel, cancelled)) = (oneshot::channel(), oneshot::channel());
         let operation = |context, cancel| operation(context, cancel).map(|value| _ = done.send(value)).boxed();
         driver.run(self.clone(), Box::new(operation), cancelled).ok()?;
-        Some(Posted { result, cancel })
+        Some(Submitted { result, cancel })
     }
 
     /// Runs an operation on the driver thread and waits for the result. Returns `None` if the driver is unavailable.
@@ -130,7 +130,7 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let mut tries = iter::repeat_n(operation, TRIES);
+        let mut tries = iter::repeat_n(operation, MAX_SUBMISSIONS);
         tries.find_map(|operation| self.run_on_driver_once(driver, host_waker, operation, &mut wait))
     }
 
@@ -145,24 +145,24 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let posted = self.post(driver, operation)?;
+        let submitted = self.submit(driver, operation)?;
         let mut wake_session = self.wake_session();
         wake_session.handle().enable_remote_wake(host_waker());
-        match blocking::run(&mut wake_session, self.pid, |_, interrupted| posted.result(interrupted), wait) {
+        match blocking::run(&mut wake_session, self.pid, |_, interrupted| submitted.result(interrupted), wait) {
             Completion::Finished(result) => result.map(Completion::Finished),
-            Completion::Interrupted(Some(value), why) => Some(Completion::Interrupted(value, why)),
-            Completion::Interrupted(None, why) | Completion::Abandoned(why) => Some(Completion::Abandoned(why)),
+            Completion::Interrupted(Some(value), error) => Some(Completion::Interrupted(value, error)),
+            Completion::Interrupted(None, error) | Completion::Abandoned(error) => Some(Completion::Abandoned(error)),
         }
     }
 }
 
 /// A handle to an operation running on the driver. Dropping the handle cancels the operation.
-struct Posted<T> {
+struct Submitted<T> {
     result: oneshot::Receiver<T>,
     cancel: oneshot::Sender<()>,
 }
 
-impl<T> Posted<T> {
+impl<T> Submitted<T> {
     /// Waits for the result, forwarding any cancellation to the driver. Returns `None` if the driver panicked.
     async fn result(self, cancel: Cancel) -> Option<T> {
         match select(self.result, cancel).await {
@@ -183,12 +183,13 @@ mod tests {
 
     #[test]
     fn call_is_retried_after_driver_panic() {
-        let begun = Arc::new(AtomicUsize::new(0));
+        let runs = Arc::new(AtomicUsize::new(0));
         let operation = move |_: SessionContext, _: Cancel| async move {
-            assert!(begun.fetch_add(1, Ordering::SeqCst) > 0, "deliberate panic");
+            assert!(runs.fetch_add(1, Ordering::SeqCst) > 0, "deliberate panic");
         };
         let wait = |sources: &[Arc<Source>], timeout| blocking::poll(sources, timeout).map(drop);
-        let ended = Pool::default().current().run_on_driver(&Arc::default(), blocking::host_waker, operation, wait);
-        assert!(matches!(ended, Some(Completion::Finished(()))));
+        let completion =
+            Pool::default().current().run_on_driver(&Arc::default(), blocking::host_waker, operation, wait);
+        assert!(matches!(completion, Some(Completion::Finished(()))));
     }
 }

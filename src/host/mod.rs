@@ -29,14 +29,14 @@ use rand::rngs::SysRng;
 
 use crate::address::{Address, Keepalive};
 use crate::clock::{self, BootClock, Clock, Instant};
-use crate::net::socket::{self, Unreached};
+use crate::net::socket::{self, UnreachableAddresses};
 use crate::runtime::{self, Effects, Handle, HostWaker, Stream};
 
 /// The production implementation of [`Effects`]: the operating system's clock, random numbers and sockets. Clones share
 /// the set of unreachable addresses.
 #[derive(Debug, Clone, Default)]
 pub struct System {
-    unreached: Arc<Unreached>,
+    unreachable: Arc<UnreachableAddresses>,
 }
 
 impl Clock for System {
@@ -74,12 +74,12 @@ impl Effects for System {
         let address = address.clone();
         let keepalive = keepalive.clone();
         let handle = handle.clone();
-        let unreached = Arc::clone(&self.unreached);
+        let unreachable = Arc::clone(&self.unreachable);
         async move {
             let socket = match address {
                 Address::Tcp { host, port } => {
                     let addresses = resolve::resolve(host, port, &handle).await?;
-                    socket::connect_any(&addresses, &unreached, &keepalive, &handle).await?
+                    socket::connect_any(&addresses, &unreachable, &keepalive, &handle).await?
                 }
                 Address::Unix(path) => socket::connect_unix(&path, &handle).await?,
                 // Callers resolve a Sentinel address first and pass the master's address instead.

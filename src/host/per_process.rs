@@ -28,7 +28,7 @@ impl<T> PerProcess<T> {
     }
 
     /// Returns the values of the processes that this one was forked from, oldest first.
-    pub(crate) fn before(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn ancestors(&self) -> impl Iterator<Item = &T> {
         let pid = getpid();
         let links = std::iter::successors(self.first.get(), |link| link.child.first.get());
         links.take_while(move |link| link.pid != pid).map(|link| &link.value)

@@ -13,7 +13,7 @@ use mio::{Events, Interest, Poll, Registry, Token};
 use crate::runtime::{Descriptor, Source};
 
 /// The maximum number of events read per system call.
-const AT_ONCE: usize = 64;
+const EVENTS_PER_POLL: usize = 64;
 
 /// An edge-triggered epoll or kqueue instance that watches one session's sources.
 ///
@@ -21,16 +21,16 @@ const AT_ONCE: usize = 64;
 /// source.
 #[derive(Debug)]
 pub struct Poller {
-    poll: Descriptor<Own>,
+    poll: Descriptor<MioPoll>,
     events: Events,
     watched: Vec<Watched>,
     last_token: usize,
 }
 
 #[derive(Debug)]
-struct Own(Poll);
+struct MioPoll(Poll);
 
-impl AsFd for Own {
+impl AsFd for MioPoll {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.0.registry().as_fd()
     }
@@ -42,7 +42,7 @@ impl AsFd for Own {
 struct Watched {
     source: Arc<Source>,
     token: Token,
-    to_write: bool,
+    wants_write: bool,
 }
 
 impl Poller {
@@ -52,8 +52,8 @@ impl Poller {
     ///
     /// Returns an error if the process is out of file descriptors.
     pub fn new() -> io::Result<Self> {
-        let poll = Descriptor::new(Own(Poll::new()?));
-        Ok(Self { poll, events: Events::with_capacity(AT_ONCE), watched: Vec::new(), last_token: 0 })
+        let poll = Descriptor::new(MioPoll(Poll::new()?));
+        Ok(Self { poll, events: Events::with_capacity(EVENTS_PER_POLL), watched: Vec::new(), last_token: 0 })
     }
 
     /// Returns the descriptor that the event loop should watch for readability.
@@ -64,28 +64,28 @@ impl Poller {
 
     /// Reads all pending events without blocking, and marks their sources as ready. Returns whether there were any.
     pub fn read_events(&mut self) -> bool {
-        let mut anything = false;
+        let mut has_events = false;
         // If polling fails, the next turn reads the events.
-        while let Some(Own(poll)) = self.poll.get_mut()
+        while let Some(MioPoll(poll)) = self.poll.get_mut()
             && poll.poll(&mut self.events, Some(Duration::ZERO)).is_ok()
         {
             for event in &self.events {
                 // Identify the source by token, because descriptor numbers are reused.
                 if let Some(watched) = self.watched.iter().find(|watched| watched.token == event.token()) {
                     watched.notify(event);
-                    anything = true;
+                    has_events = true;
                 }
             }
-            if self.events.iter().count() < AT_ONCE {
+            if self.events.iter().count() < EVENTS_PER_POLL {
                 break;
             }
         }
-        anything
+        has_events
     }
 
     /// Replaces the set of watched sources. A source that cannot be registered is retried on the next call.
     pub fn watch(&mut self, sources: &[Arc<Source>]) {
-        let Some(Own(poll)) = self.poll.get_mut() else { return };
+        let Some(MioPoll(poll)) = self.poll.get_mut() else { return };
         let registry = poll.registry();
         self.watched.retain(|old| {
             let stays = sources.iter().any(|source| Arc::ptr_eq(source, &old.source));
@@ -96,12 +96,12 @@ impl Poller {
         });
         for source in sources {
             if let Some(known) = self.watched.iter_mut().find(|watched| Arc::ptr_eq(source, &watched.source)) {
-                known.follow(registry);
+                known.update_interest(registry);
                 continue;
             }
             self.last_token += 1;
             let fresh = Watched::new(Arc::clone(source), Token(self.last_token));
-            if registry.register(&mut SourceFd(&fresh.fd()), fresh.token, interest(fresh.to_write)).is_ok() {
+            if registry.register(&mut SourceFd(&fresh.fd()), fresh.token, interest(fresh.wants_write)).is_ok() {
                 self.watched.push(fresh);
             }
         }
@@ -110,8 +110,8 @@ impl Poller {
 
 impl Watched {
     fn new(source: Arc<Source>, token: Token) -> Self {
-        let to_write = source.wants_write();
-        Self { source, token, to_write }
+        let wants_write = source.wants_write();
+        Self { source, token, wants_write }
     }
 
     fn fd(&self) -> RawFd {
@@ -120,12 +120,12 @@ impl Watched {
 
     /// Updates the registration to include writability only while a task is waiting to write. Otherwise a Unix socket
     /// would report an event for every message that the peer reads.
-    fn follow(&mut self, registry: &Registry) {
-        let to_write = self.source.wants_write();
-        if to_write != self.to_write
-            && registry.reregister(&mut SourceFd(&self.fd()), self.token, interest(to_write)).is_ok()
+    fn update_interest(&mut self, registry: &Registry) {
+        let wants_write = self.source.wants_write();
+        if wants_write != self.wants_write
+            && registry.reregister(&mut SourceFd(&self.fd()), self.token, interest(wants_write)).is_ok()
         {
-            self.to_write = to_write;
+            self.wants_write = wants_write;
         }
     }
 
@@ -140,8 +140,8 @@ impl Watched {
 
 /// Returns the events to register for. Readability is always included, because an edge is reported only once, whether
 /// or not a task is waiting.
-fn interest(to_write: bool) -> Interest {
-    if to_write { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE }
+fn interest(wants_write: bool) -> Interest {
+    if wants_write { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE }
 }
 
 #[cfg(test)]

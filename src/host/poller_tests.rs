@@ -31,10 +31,10 @@ impl Loop {
     }
 
     fn turn(&mut self) -> bool {
-        let anything = self.poller.read_events();
+        let has_events = self.poller.read_events();
         self.executor.run_until_stalled();
         self.poller.watch(&self.executor.wait().sources);
-        anything
+        has_events
     }
 
     /// Opens a connection and returns the peer's end. A task reads from the local end until EOF.
@@ -74,70 +74,70 @@ impl Loop {
 
 #[test]
 fn reports_each_event_once() {
-    let mut one = Loop::new();
-    let mut peers: Vec<_> = (0..MANY).map(|_| one.connect()).collect();
-    assert!(!one.turn() && !one.is_readable_in(0));
+    let mut event_loop = Loop::new();
+    let mut peers: Vec<_> = (0..MANY).map(|_| event_loop.connect()).collect();
+    assert!(!event_loop.turn() && !event_loop.is_readable_in(0));
     for round in 0..3 {
         for peer in &mut peers {
             peer.write_all(&[round]).unwrap();
         }
-        assert!(one.is_readable_in(60));
+        assert!(event_loop.is_readable_in(60));
         // One turn reads every source, so that no deadline fires ahead of a reply that has already arrived.
-        assert!(one.turn() && !one.is_readable_in(0));
-        assert_eq!(one.read(), vec![vec![round]; MANY]);
+        assert!(event_loop.turn() && !event_loop.is_readable_in(0));
+        assert_eq!(event_loop.read(), vec![vec![round]; MANY]);
     }
-    assert!(!one.turn());
+    assert!(!event_loop.turn());
 }
 
 #[test]
 fn detects_eof_after_last_bytes() {
-    let mut one = Loop::new();
-    let mut peer = one.connect();
-    one.turn();
+    let mut event_loop = Loop::new();
+    let mut peer = event_loop.connect();
+    event_loop.turn();
     peer.write_all(b"bye").unwrap();
     peer.shutdown(Shutdown::Write).unwrap();
-    while !one.executor.wait().sources.is_empty() {
-        assert!(one.is_readable_in(60));
-        one.turn();
+    while !event_loop.executor.wait().sources.is_empty() {
+        assert!(event_loop.is_readable_in(60));
+        event_loop.turn();
     }
-    assert_eq!(one.read(), [b"bye".to_vec(), vec![]]);
+    assert_eq!(event_loop.read(), [b"bye".to_vec(), vec![]]);
 }
 
 #[test]
 fn closed_source_is_unwatched_despite_duplicate() {
-    let mut one = Loop::new();
-    let (near, mut peer) = one.pair();
-    one.turn();
+    let mut event_loop = Loop::new();
+    let (near, mut peer) = event_loop.pair();
+    event_loop.turn();
     let copy = near.source().socket().try_clone().unwrap();
     drop(near);
-    one.turn();
+    event_loop.turn();
     peer.write_all(b"x").unwrap();
-    assert!(!one.is_readable_in(0) && !one.turn());
+    assert!(!event_loop.is_readable_in(0) && !event_loop.turn());
     drop(copy);
 }
 
 #[test]
 fn watches_writability_only_on_demand() {
     const LONG: usize = 1 << 22;
-    let mut one = Loop::new();
-    let (mut near, mut far) = one.pair();
-    one.handle().spawn(async move {
+    let mut event_loop = Loop::new();
+    let (mut near, mut far) = event_loop.pair();
+    event_loop.handle().spawn(async move {
         near.write_all(b"short").await.unwrap();
         _ = near.read_u8().await;
         near.write_all(&vec![0; LONG]).await.unwrap();
     });
-    one.executor.run_until_stalled();
-    one.turn();
-    assert!(one.is_readable_in(60));
-    one.turn();
+    event_loop.executor.run_until_stalled();
+    event_loop.turn();
+    assert!(event_loop.is_readable_in(60));
+    event_loop.turn();
     far.read_exact(&mut [0; 5]).unwrap();
-    assert!(!one.is_readable_in(0));
+    assert!(!event_loop.is_readable_in(0));
     far.write_all(b"x").unwrap();
     let (mut received, mut bytes) = (0, vec![0; LONG]);
     far.set_nonblocking(true).unwrap();
     while received < LONG {
-        assert!(one.is_readable_in(60));
-        one.turn();
+        assert!(event_loop.is_readable_in(60));
+        event_loop.turn();
         while let Ok(count) = far.read(&mut bytes)
             && count > 0
         {

@@ -20,7 +20,7 @@ use crate::runtime::{Source, lock};
 /// and waits for the loop to write one back.
 #[derive(Debug)]
 pub struct Poller {
-    end: TcpStream,
+    socket: TcpStream,
     sources: Vec<Arc<Source>>,
     watched: Arc<Mutex<Vec<Watched>>>,
     /// Set when the loop reads the thread's notification, and cleared when [`Poller::watch`] acknowledges it.
@@ -47,24 +47,24 @@ impl Poller {
     ///
     /// Returns an error if the process is out of file descriptors or the thread cannot be started.
     pub fn new() -> io::Result<Self> {
-        let (end, other) = os::socket_pair()?;
+        let (socket, other) = os::socket_pair()?;
         let watched = Arc::default();
         let theirs = Arc::clone(&watched);
         let other = TcpStream::from(other);
         let builder = thread::Builder::new().name("redlock-loop".into());
-        os::without_signals(|| builder.spawn(move || while wait(&theirs, &other) {}))??;
-        Ok(Self { end: end.into(), sources: Vec::new(), watched, is_notified: false })
+        os::without_signals(|| builder.spawn(move || while notify_when_ready(&theirs, &other) {}))??;
+        Ok(Self { socket: socket.into(), sources: Vec::new(), watched, is_notified: false })
     }
 
     /// Returns the descriptor that the event loop should watch for readability.
     #[must_use]
     pub fn descriptor(&self) -> BorrowedFd<'_> {
-        self.end.as_fd()
+        self.socket.as_fd()
     }
 
     /// Updates the readiness of each source without blocking. Returns whether any source is ready.
     pub fn read_events(&mut self) -> bool {
-        while (&self.end).read(&mut [0; 64]).is_ok_and(|count| count > 0) {
+        while (&self.socket).read(&mut [0; 64]).is_ok_and(|count| count > 0) {
             self.is_notified = true;
         }
         // If polling fails, the next turn polls again.
@@ -75,30 +75,30 @@ impl Poller {
     pub fn watch(&mut self, sources: &[Arc<Source>]) {
         self.sources = sources.to_vec();
         let watched = |source: &Arc<Source>| Watched { source: Arc::clone(source), interest: interest(source) };
-        let now: Vec<_> = sources.iter().map(watched).filter(|watched| !watched.interest.is_empty()).collect();
-        let mut before = lock(&self.watched);
-        if self.is_notified || *before != now {
-            *before = now;
+        let wanted: Vec<_> = sources.iter().map(watched).filter(|watched| !watched.interest.is_empty()).collect();
+        let mut current = lock(&self.watched);
+        if self.is_notified || *current != wanted {
+            *current = wanted;
             self.is_notified = false;
             // Write while holding the mutex. If the thread saw the new list first, it would mistake this byte for the
             // acknowledgment of its next notification.
-            _ = (&self.end).write(&[1]);
+            _ = (&self.socket).write(&[1]);
         }
     }
 }
 
 /// Waits until a source is ready and the loop has acknowledged the notification, or until the loop changes the list of
 /// sources. Returns `false` once the [`Poller`] has been dropped.
-fn wait(watched: &Mutex<Vec<Watched>>, mut end: &TcpStream) -> bool {
+fn notify_when_ready(watched: &Mutex<Vec<Watched>>, mut socket: &TcpStream) -> bool {
     let watched = lock(watched).clone();
     let sources = watched.iter().map(|watched| PollFd::new(watched.source.socket(), watched.interest));
-    let mut all: Vec<_> = [PollFd::new(end, PollFlags::IN)].into_iter().chain(sources).collect();
-    let is_ready = poll(&mut all, None).is_ok_and(|ready| ready > 0) && all[0].revents().is_empty();
+    let mut fds: Vec<_> = [PollFd::new(socket, PollFlags::IN)].into_iter().chain(sources).collect();
+    let is_ready = poll(&mut fds, None).is_ok_and(|ready| ready > 0) && fds[0].revents().is_empty();
     if is_ready {
-        _ = end.write(&[1]);
-        _ = poll(&mut all[..1], None);
+        _ = socket.write(&[1]);
+        _ = poll(&mut fds[..1], None);
     }
-    match end.read(&mut [0; 64]) {
+    match socket.read(&mut [0; 64]) {
         Ok(count) => count > 0,
         Err(error) => error.kind() == ErrorKind::WouldBlock,
     }

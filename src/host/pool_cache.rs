@@ -34,10 +34,10 @@ struct Cache(Mutex<Vec<Arc<OpenPool>>>);
 
 impl Cache {
     fn get(&self, endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Arc<OpenPool> {
-        let mut list = lock(&self.0);
-        let known = list.extract_if(.., |open| open.0.matches(&endpoints, &guards)).next();
+        let mut pools = lock(&self.0);
+        let known = pools.extract_if(.., |open| open.0.matches(&endpoints, &guards)).next();
         let open = known.unwrap_or_else(|| Arc::new(OpenPool(Arc::new(Pool::new(endpoints, guards)))));
-        list.insert(0, Arc::clone(&open));
+        pools.insert(0, Arc::clone(&open));
         open
     }
 
@@ -48,9 +48,9 @@ impl Cache {
         drop(evicted); // outside the mutex, because this closes connections and may call into Python
     }
 
-    /// Closes unused pools, keeping at most `most` of the most recently requested ones.
-    fn trim(&self, most: usize) {
-        let mut kept = 0..most;
+    /// Closes unused pools, keeping at most `limit` of the most recently requested ones.
+    fn trim(&self, limit: usize) {
+        let mut kept = 0..limit;
         self.evict(|_| kept.next().is_none());
     }
 }
@@ -82,11 +82,11 @@ impl SharedPool {
 
     /// Closes the pool, unless another manager uses it. A closed pool still works, but does not keep idle connections.
     pub fn close(&self) {
-        self.leave();
+        self.drop_reference();
         CACHE.current().evict(|pool| Arc::ptr_eq(pool, &self.pool));
     }
 
-    fn leave(&self) {
+    fn drop_reference(&self) {
         // If the mutex is locked, another thread is already leaving, or was doing so when the process forked.
         drop(self.open.try_lock().map(|mut open| open.take()));
     }
@@ -102,7 +102,7 @@ impl Deref for SharedPool {
 
 impl Drop for SharedPool {
     fn drop(&mut self) {
-        self.leave();
+        self.drop_reference();
         // The cache must not keep the caller's credential provider alive.
         CACHE.current().evict(|pool| pool.has_credentials());
         CACHE.current().trim(MAX_UNUSED);
@@ -118,7 +118,7 @@ pub fn close_all_unused() {
 /// their pools.
 pub fn clear_inherited() {
     // A mutex that another thread held at the time of the fork can never be locked in this process.
-    CACHE.before().filter_map(|cache| cache.0.try_lock().ok()).for_each(|mut list| list.clear());
+    CACHE.ancestors().filter_map(|cache| cache.0.try_lock().ok()).for_each(|mut pools| pools.clear());
 }
 
 /// Empties the cache, so that new managers do not share pools with existing ones.
@@ -138,15 +138,15 @@ mod tests {
         Endpoint::new(Address::Tcp { host: "a".into(), port })
     }
 
-    fn take(cache: &Cache, endpoint: Endpoint) -> Arc<OpenPool> {
+    fn get(cache: &Cache, endpoint: Endpoint) -> Arc<OpenPool> {
         cache.get(vec![Arc::new(endpoint)], Guards::default())
     }
 
     #[test]
     fn pool_is_shared_only_for_equal_settings() {
         let cache = Cache::default();
-        let one = take(&cache, endpoint(1));
-        assert!(Arc::ptr_eq(&one, &take(&cache, endpoint(1))));
+        let one = get(&cache, endpoint(1));
+        assert!(Arc::ptr_eq(&one, &get(&cache, endpoint(1))));
         let others = [
             Endpoint { password: Some("other".into()), ..endpoint(1) },
             Endpoint { username: Some("other".into()), ..endpoint(1) },
@@ -155,7 +155,7 @@ mod tests {
             endpoint(2),
         ];
         for other in others {
-            assert!(!Arc::ptr_eq(&one, &take(&cache, other)));
+            assert!(!Arc::ptr_eq(&one, &get(&cache, other)));
         }
         let guarded = cache.get(vec![Arc::new(endpoint(1))], Guards::new(true, 0));
         assert!(!Arc::ptr_eq(&one, &guarded));
@@ -166,8 +166,8 @@ mod tests {
     #[test]
     fn unused_pools_are_evicted_in_lru_order() {
         let cache = Cache::default();
-        let used = take(&cache, endpoint(9));
-        let unused = [1, 2, 3, 1].map(|port| Arc::clone(&take(&cache, endpoint(port)).0));
+        let used = get(&cache, endpoint(9));
+        let unused = [1, 2, 3, 1].map(|port| Arc::clone(&get(&cache, endpoint(port)).0));
         cache.trim(2);
         assert_eq!(unused.map(|pool| pool.current().is_closed()), [false, true, false, false]);
         assert!(!used.0.current().is_closed());

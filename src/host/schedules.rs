@@ -64,8 +64,8 @@ fn wait(sources: &[Arc<Source>], timeout: Duration) -> Result<(), rustix::io::Er
 /// Runs an operation on the driver while the calling thread is parked.
 fn call(driver: &Arc<Driver>, pool: &Arc<ProcessPool>, number: u32) {
     let operation = move |_: SessionContext, _: Cancel| async move { number };
-    let ended = pool.run_on_driver(driver, host_waker, operation, wait);
-    assert!(matches!(ended, Some(Completion::Finished(result)) if result == number));
+    let completion = pool.run_on_driver(driver, host_waker, operation, wait);
+    assert!(matches!(completion, Some(Completion::Finished(result)) if result == number));
 }
 
 /// Blocks until another thread sends a value, which calls `host_waker`.
@@ -74,8 +74,8 @@ fn receive(host_waker: Option<HostWaker>, wait: impl FnMut(&[Arc<Source>], Durat
     let mut session = pool().wake_session();
     session.handle().enable_remote_wake(host_waker);
     let other = thread::spawn(move || send.send(()));
-    let ended = blocking::run(&mut session, getpid(), |_, _| receiver, wait);
-    assert!(matches!(ended, Completion::Finished(Ok(()))));
+    let completion = blocking::run(&mut session, getpid(), |_, _| receiver, wait);
+    assert!(matches!(completion, Completion::Finished(Ok(()))));
     other.join().unwrap().unwrap();
 }
 
@@ -221,8 +221,8 @@ fn shared_connection_works_while_owner_is_idle() {
             shared.share().await.unwrap();
             shared.wait_for_replicas(1).await
         };
-        let ended = blocking::run(&mut sharer, getpid(), operation, edge_triggered);
-        assert!(matches!(ended, Completion::Finished(Ok(Ok(Value::Int(1))))));
+        let completion = blocking::run(&mut sharer, getpid(), operation, edge_triggered);
+        assert!(matches!(completion, Completion::Finished(Ok(Ok(Value::Int(1))))));
         drop(caller.join().unwrap());
     });
 }

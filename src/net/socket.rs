@@ -24,9 +24,9 @@ const MAX_REMEMBERED: usize = 1000;
 
 /// The addresses whose most recent connection attempt failed, across all hostnames.
 #[derive(Debug, Default)]
-pub struct Unreached(Mutex<HashSet<SocketAddr>>);
+pub struct UnreachableAddresses(Mutex<HashSet<SocketAddr>>);
 
-impl Unreached {
+impl UnreachableAddresses {
     /// Returns `addresses` in the order to try them: alternating between IPv6 and IPv4 (RFC 8305, section 4), with
     /// previously unreachable addresses last.
     fn sorted(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
@@ -35,9 +35,9 @@ impl Unreached {
         let (some, others): (Vec<&SocketAddr>, Vec<&SocketAddr>) = addresses.iter().partition(is_first);
         let turns = some.into_iter().enumerate().map(|(turn, address)| (2 * turn, *address));
         let turns = turns.chain(others.into_iter().enumerate().map(|(turn, address)| (2 * turn + 1, *address)));
-        let unreached = lock(&self.0);
-        let mut sorted: Vec<_> = turns.map(|(turn, address)| (unreached.contains(&address), turn, address)).collect();
-        drop(unreached);
+        let unreachable = lock(&self.0);
+        let mut sorted: Vec<_> = turns.map(|(turn, address)| (unreachable.contains(&address), turn, address)).collect();
+        drop(unreachable);
         sorted.sort_unstable();
         sorted.into_iter().map(|(_, _, address)| address).collect()
     }
@@ -47,11 +47,11 @@ impl Unreached {
     /// Never blocks, because a forked child drops its parent's attempts, and the thread holding the mutex may not exist
     /// in the child.
     fn record(&self, address: SocketAddr, is_reached: bool) {
-        let Ok(mut unreached) = self.0.try_lock() else { return };
+        let Ok(mut unreachable) = self.0.try_lock() else { return };
         if is_reached {
-            unreached.remove(&address);
-        } else if unreached.len() < MAX_REMEMBERED {
-            unreached.insert(address);
+            unreachable.remove(&address);
+        } else if unreachable.len() < MAX_REMEMBERED {
+            unreachable.insert(address);
         }
     }
 }
@@ -59,13 +59,13 @@ impl Unreached {
 /// A connection attempt to one address. The result is recorded on drop, so a canceled attempt counts as a failure.
 struct ConnectAttempt<'a> {
     address: SocketAddr,
-    unreached: &'a Unreached,
+    unreachable: &'a UnreachableAddresses,
     is_reached: bool,
 }
 
 impl Drop for ConnectAttempt<'_> {
     fn drop(&mut self) {
-        self.unreached.record(self.address, self.is_reached);
+        self.unreachable.record(self.address, self.is_reached);
     }
 }
 
@@ -75,18 +75,18 @@ impl Drop for ConnectAttempt<'_> {
 /// next time.
 pub async fn connect_any(
     addresses: &[SocketAddr],
-    unreached: &Unreached,
+    unreachable: &UnreachableAddresses,
     keepalive: &Keepalive,
     handle: &Handle,
 ) -> io::Result<Socket> {
     let connect = |address| async move {
-        let mut attempt = ConnectAttempt { address, unreached, is_reached: false };
+        let mut attempt = ConnectAttempt { address, unreachable, is_reached: false };
         let socket = connect_tcp(address, keepalive, handle).await?;
         attempt.is_reached = true;
         Ok(socket)
     };
     let no_address = || io::Error::new(io::ErrorKind::NotFound, "hostname did not resolve to any address");
-    race(unreached.sorted(addresses).into_iter().map(connect), HEAD_START, handle)
+    race(unreachable.sorted(addresses).into_iter().map(connect), HEAD_START, handle)
         .await
         .unwrap_or_else(|| Err(no_address()))
 }
@@ -147,30 +147,32 @@ mod tests {
 
     #[test]
     fn address_families_are_interleaved() {
-        let (unreached, mixed) = (Unreached::default(), addresses(&["[::1]:1", "[::2]:1", "1.1.1.1:1", "2.2.2.2:1"]));
-        assert_eq!(unreached.sorted(&mixed), addresses(&["[::1]:1", "1.1.1.1:1", "[::2]:1", "2.2.2.2:1"]));
-        assert_eq!(unreached.sorted(&mixed[2..]), mixed[2..]);
-        assert_eq!(unreached.sorted(&[]), []);
+        let (unreachable, mixed) =
+            (UnreachableAddresses::default(), addresses(&["[::1]:1", "[::2]:1", "1.1.1.1:1", "2.2.2.2:1"]));
+        assert_eq!(unreachable.sorted(&mixed), addresses(&["[::1]:1", "1.1.1.1:1", "[::2]:1", "2.2.2.2:1"]));
+        assert_eq!(unreachable.sorted(&mixed[2..]), mixed[2..]);
+        assert_eq!(unreachable.sorted(&[]), []);
     }
 
     #[test]
     fn dropping_attempt_does_not_block() {
-        let (unreached, all) = (Unreached::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1"]));
-        let held = lock(&unreached.0);
-        drop(ConnectAttempt { address: all[0], unreached: &unreached, is_reached: false });
+        let (unreachable, all) = (UnreachableAddresses::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1"]));
+        let held = lock(&unreachable.0);
+        drop(ConnectAttempt { address: all[0], unreachable: &unreachable, is_reached: false });
         drop(held);
-        assert_eq!(unreached.sorted(&all), all);
+        assert_eq!(unreachable.sorted(&all), all);
     }
 
     #[test]
     fn failed_address_is_last_until_it_connects() {
-        let (unreached, all) = (Unreached::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1", "3.3.3.3:1"]));
-        let attempt =
-            |index: usize, is_reached| drop(ConnectAttempt { address: all[index], unreached: &unreached, is_reached });
+        let (unreachable, all) = (UnreachableAddresses::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1", "3.3.3.3:1"]));
+        let attempt = |index: usize, is_reached| {
+            drop(ConnectAttempt { address: all[index], unreachable: &unreachable, is_reached })
+        };
         attempt(0, false);
         attempt(1, true);
-        assert_eq!(unreached.sorted(&all), [all[1], all[2], all[0]]);
+        assert_eq!(unreachable.sorted(&all), [all[1], all[2], all[0]]);
         attempt(0, true);
-        assert_eq!(unreached.sorted(&all), all);
+        assert_eq!(unreachable.sorted(&all), all);
     }
 }

@@ -59,23 +59,23 @@ pub(super) enum JobKind {
 
 /// A guard for a lease under renewal.
 ///
-/// Dropping the guard while `is_renewed` is set marks the lease as lost. That happens when the driver thread panics or
+/// Dropping the guard while `is_active` is set marks the lease as lost. That happens when the driver thread panics or
 /// cannot be restarted after a fork.
 pub(super) struct Renewal {
     pub(super) lease: Arc<SharedLease>,
     /// Set when the driver starts renewing the lease, and cleared when the renewal task finishes.
-    pub(super) is_renewed: bool,
+    pub(super) is_active: bool,
 }
 
 impl Renewal {
     pub(super) const fn new(lease: Arc<SharedLease>) -> Self {
-        Self { lease, is_renewed: false }
+        Self { lease, is_active: false }
     }
 }
 
 impl Drop for Renewal {
     fn drop(&mut self) {
-        if self.is_renewed {
+        if self.is_active {
             self.lease.lose(Reason::Unavailable);
         }
     }

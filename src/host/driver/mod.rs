@@ -56,7 +56,7 @@ pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Resul
         Step::Renew(_) | Step::Lose(_) => now,
         Step::Over => return Ok(()),
     };
-    current().post(Job { pool, kind: JobKind::Renew(Renewal::new(lease)) }, due)
+    current().submit(Job { pool, kind: JobKind::Renew(Renewal::new(lease)) }, due)
 }
 
 /// Schedules the repairs that calls in this process have queued for `pool`.
@@ -65,13 +65,13 @@ pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Resul
 ///
 /// Returns an error if the driver thread cannot be started.
 pub(super) fn run_repairs(pool: Arc<dyn SessionSource>) -> io::Result<()> {
-    current().post(Job { pool, kind: JobKind::Repair }, Instant::default())
+    current().submit(Job { pool, kind: JobKind::Repair }, Instant::default())
 }
 
 /// Closes a session of a closed pool once the outstanding replies have arrived, or immediately if the driver thread
 /// cannot be started.
 pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
-    _ = current().post(Job { pool, kind: JobKind::Flush(Some(session)) }, Instant::default());
+    _ = current().submit(Job { pool, kind: JobKind::Flush(Some(session)) }, Instant::default());
 }
 
 /// Releases a lease that the holder has given up, unless the holder sends the release within `RELEASE_GRACE`.
@@ -80,7 +80,7 @@ pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
 /// cannot be started.
 pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     let due = BootClock.now().after(RELEASE_GRACE);
-    _ = current().post(Job { pool, kind: JobKind::EnsureRelease(lease, due) }, due);
+    _ = current().submit(Job { pool, kind: JobKind::EnsureRelease(lease, due) }, due);
 }
 
 /// Calls `work` on the driver thread at `due`, unless `cancelled` is set or the process exits first.
@@ -90,7 +90,7 @@ pub(super) fn run_later(
     cancelled: Arc<SetOnce<()>>,
     work: impl FnOnce() + Send + 'static,
 ) {
-    _ = current().post(Job { pool, kind: JobKind::Later(due, cancelled, Box::new(work)) }, due);
+    _ = current().submit(Job { pool, kind: JobKind::Later(due, cancelled, Box::new(work)) }, due);
 }
 
 /// Releases an acquired lock that will never be returned to the caller. If the driver thread cannot be started, the
@@ -129,7 +129,7 @@ pub fn resume() -> io::Result<()> {
 
 /// Closes the connections inherited from the parent's driver. Call this in the child, right after a fork.
 pub fn close_inherited() {
-    DRIVERS.before().for_each(|driver| driver.close_inherited());
+    DRIVERS.ancestors().for_each(|driver| driver.close_inherited());
 }
 
 static DRIVERS: PerProcess<Arc<Driver>> = PerProcess::new();

@@ -34,7 +34,7 @@ pub(super) struct DriverSession {
     /// Notified at process exit to cancel the operations that callers are waiting for.
     cancel_all: Arc<Notify>,
     /// Whether the session was borrowed from the manager's pool and must be returned.
-    pub(super) is_lent: bool,
+    pub(super) is_borrowed: bool,
     /// How long to keep the session once idle. Starts at zero, and becomes [`IDLE_TIMEOUT`] with the first lease or
     /// operation, because another often follows. Repairs leave the timeout unchanged: a lingering thread would make
     /// Python warn when the process forks.
@@ -46,10 +46,15 @@ pub(super) struct DriverSession {
 }
 
 impl DriverSession {
-    pub(super) fn new(pool: Arc<dyn SessionSource>, session: Session, is_lent: bool, host_waker: &HostWaker) -> Self {
+    pub(super) fn new(
+        pool: Arc<dyn SessionSource>,
+        session: Session,
+        is_borrowed: bool,
+        host_waker: &HostWaker,
+    ) -> Self {
         // A session's waker cannot be replaced. Other threads will drive a borrowed session later, so that session gets
         // a separate waker instead of the driver's.
-        session.handle().enable_remote_wake((!is_lent).then(|| Arc::clone(host_waker)));
+        session.handle().enable_remote_wake((!is_borrowed).then(|| Arc::clone(host_waker)));
         let (leases, foreground, background, cancel_all) = Default::default();
         let idle_timeout = Duration::ZERO;
         let idle_since = None;
@@ -60,7 +65,7 @@ impl DriverSession {
             foreground,
             background,
             cancel_all,
-            is_lent,
+            is_borrowed,
             idle_timeout,
             idle_since,
             has_notified: false,
@@ -69,11 +74,11 @@ impl DriverSession {
 
     /// Returns whether new jobs for `pool` run in this session. A borrowed session serves only one job.
     pub(super) fn serves(&self, pool: &Arc<dyn SessionSource>) -> bool {
-        !self.is_lent && Arc::ptr_eq(&self.pool, pool)
+        !self.is_borrowed && Arc::ptr_eq(&self.pool, pool)
     }
 
     /// Spawns the task for a job. The task counts as foreground or background work until the matching guard is dropped.
-    pub(super) fn begin(&mut self, kind: JobKind) {
+    pub(super) fn start_job(&mut self, kind: JobKind) {
         let foreground = self.foreground.enter();
         let background = self.background.enter();
         match kind {
@@ -100,7 +105,7 @@ impl DriverSession {
                 self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|context| async move {
                     run_renewals(&context, &renewal.lease).await;
-                    renewal.is_renewed = false;
+                    renewal.is_active = false;
                     drop((renewal, foreground));
                 });
             }
@@ -144,25 +149,25 @@ impl DriverSession {
     }
 
     /// Returns the number of tasks that must finish before the process exits.
-    pub(super) fn foreground(&self) -> usize {
+    pub(super) fn foreground_tasks(&self) -> usize {
         let is_flushing = self.pool.is_closed() && self.session.awaits(None);
         self.foreground.count() + usize::from(is_flushing)
     }
 
     /// Returns whether to keep this session, because there is work now or may be soon. Updates `idle_since`.
-    pub(super) fn try_continue(&mut self, now: Instant, is_finishing: bool) -> bool {
-        let foreground = self.foreground();
+    pub(super) fn try_continue(&mut self, now: Instant, is_shutting_down: bool) -> bool {
+        let foreground = self.foreground_tasks();
         if self.leases.len() > 2 * foreground {
             self.leases.retain(|lease| lease.strong_count() > 0);
         }
         let has_background_work = self.background.count() > 0;
-        let is_needed = if is_finishing { self.session.pending_repairs() > 0 } else { has_background_work };
+        let is_needed = if is_shutting_down { self.session.pending_repairs() > 0 } else { has_background_work };
         if foreground > 0 || is_needed {
             self.idle_since = None;
             return true;
         }
         self.idle_since.get_or_insert(now);
-        !self.is_lent && !is_finishing && now < self.closes_at()
+        !self.is_borrowed && !is_shutting_down && now < self.closes_at()
     }
 
     /// Returns when the idle timeout elapses, or [`Instant::NEVER`] if the session is busy.

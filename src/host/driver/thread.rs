@@ -22,11 +22,11 @@ use crate::sync::{Condvar, Mutex, lock};
 
 /// The maximum duration of one wait. The clock may jump during a wait, and new leases that are due later are only
 /// picked up when it returns. Tests use a much longer value, to prove that every other event wakes the thread.
-const MAX_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
+const MAX_DRIVER_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
 
 /// How soon the thread checks the mailbox again after finding jobs. This saves a busy caller from waking the thread for
 /// every job.
-const BUSY_WAIT: Duration = Duration::from_millis(50);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The time allowed for releasing all leases at process exit, as a multiple of the timeout for one reply. Leases that
 /// are not released by then are left to expire.
@@ -58,7 +58,7 @@ pub(in crate::host) struct Driver {
     thread_id: AtomicI32,
     /// Set by tests to simulate a failure to start the thread.
     #[cfg(test)]
-    is_refused: AtomicBool,
+    fails_to_start: AtomicBool,
 }
 
 #[derive(Default)]
@@ -68,17 +68,17 @@ struct Mailbox {
     host_waker: Option<HostWaker>,
     /// The most recently started thread, which may already have exited. Taken by [`Driver::pause`].
     thread: Option<JoinHandle<()>>,
-    /// Set before a fork to make the thread exit and save unfinished work in `left`. Cleared when the thread exits.
-    pauses: bool,
+    /// Set before a fork to make the thread exit and save unfinished work in `paused`. Cleared when the thread exits.
+    is_pause_requested: bool,
     /// The unfinished work of a paused thread. Taken over by the next thread to start.
-    left: Option<DriverThread>,
+    paused: Option<DriverThread>,
     /// The descriptors that the thread polls, updated before each wait so that a forked child can close its copies.
     sources: Vec<Weak<Source>>,
     /// When the thread will next check for jobs.
     wakes_at: Instant,
-    finish: Finish,
+    shutdown: Shutdown,
     /// The number of unfinished tasks and pending repairs. Only updated during process exit.
-    foreground: usize,
+    remaining_tasks: usize,
 }
 
 impl Mailbox {
@@ -90,24 +90,24 @@ impl Mailbox {
 
     /// Returns whether the thread has exited, or the number of remaining tasks differs from `before`.
     fn has_progressed(&self, before: usize) -> bool {
-        !self.is_in_use() || self.foreground != before
+        !self.is_in_use() || self.remaining_tasks != before
     }
 
     /// Returns whether a thread is running, or a paused thread has left unfinished work.
     fn is_in_use(&self) -> bool {
-        self.host_waker.is_some() || self.left.is_some()
+        self.host_waker.is_some() || self.paused.is_some()
     }
 }
 
 /// The progress of the shutdown at process exit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Finish {
+enum Shutdown {
     #[default]
-    No,
+    NotRequested,
     /// Shutdown was requested, but the thread has not started releasing leases yet.
-    Asked,
+    Requested,
     /// The thread is releasing all leases.
-    Begun,
+    InProgress,
 }
 
 impl Driver {
@@ -124,7 +124,7 @@ impl Driver {
         operation: Operation,
         cancelled: oneshot::Receiver<()>,
     ) -> io::Result<()> {
-        self.post(Job { pool, kind: JobKind::Run(operation, cancelled) }, Instant::default())
+        self.submit(Job { pool, kind: JobKind::Run(operation, cancelled) }, Instant::default())
     }
 
     /// Wakes the driver thread, if one is running, to check its sessions.
@@ -134,7 +134,7 @@ impl Driver {
 
     /// Queues a job, starting the thread if necessary. A running thread is only woken if it would otherwise sleep past
     /// `due`.
-    pub(super) fn post(self: &Arc<Self>, job: Job, due: Instant) -> io::Result<()> {
+    pub(super) fn submit(self: &Arc<Self>, job: Job, due: Instant) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
         if mailbox.host_waker.is_none() {
             self.start(&mut mailbox)?;
@@ -152,12 +152,12 @@ impl Driver {
     ///
     /// The thread blocks all signals, so that they are delivered to the Python threads waiting for them.
     fn start(self: &Arc<Self>, mailbox: &mut Mailbox) -> io::Result<()> {
-        let thread = match mailbox.left.take() {
+        let thread = match mailbox.paused.take() {
             Some(thread) => thread,
             None => DriverThread::new(self)?,
         };
         #[cfg(test)]
-        if self.is_refused.load(Ordering::Relaxed) {
+        if self.fails_to_start.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
         let host_waker = Arc::clone(&thread.host_waker);
@@ -170,15 +170,15 @@ impl Driver {
     pub(in crate::host) fn pause(&self) {
         let mut mailbox = lock(&self.mailbox);
         let Some(thread) = mailbox.thread.take() else { return };
-        mailbox.pauses = mailbox.host_waker.is_some();
+        mailbox.is_pause_requested = mailbox.host_waker.is_some();
         mailbox.wake();
         drop(mailbox);
         // Join even if the thread was about to exit anyway.
         _ = thread.join();
         // Linux keeps listing a thread briefly after the join, and Python counts threads using that list.
-        let listed = format!("/proc/self/task/{}", self.thread_id.load(Ordering::Relaxed));
-        let end = BootClock.now().after(THREAD_EXIT_TIMEOUT);
-        while Path::new(&listed).exists() && BootClock.now() < end {
+        let proc_entry = format!("/proc/self/task/{}", self.thread_id.load(Ordering::Relaxed));
+        let deadline = BootClock.now().after(THREAD_EXIT_TIMEOUT);
+        while Path::new(&proc_entry).exists() && BootClock.now() < deadline {
             thread::yield_now();
         }
     }
@@ -186,7 +186,7 @@ impl Driver {
     pub(in crate::host) fn resume(self: &Arc<Self>) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
         // A job that arrived during the pause has already started a thread, which took over the remaining work.
-        if mailbox.left.is_some() { self.start(&mut mailbox) } else { Ok(()) }
+        if mailbox.paused.is_some() { self.start(&mut mailbox) } else { Ok(()) }
     }
 
     pub(in crate::host) fn shut_down(&self, reply_timeout: Duration) {
@@ -194,19 +194,19 @@ impl Driver {
         if !mailbox.is_in_use() {
             return;
         }
-        mailbox.finish = Finish::Asked;
+        mailbox.shutdown = Shutdown::Requested;
         mailbox.wake();
-        let end = BootClock.now().after(reply_timeout * EXIT_TIMEOUT_FACTOR);
+        let deadline = BootClock.now().after(reply_timeout * EXIT_TIMEOUT_FACTOR);
         let mut goes_on = true;
         while goes_on {
-            let before = mailbox.foreground;
-            let timeout = reply_timeout.min(end.since(BootClock.now()));
+            let before = mailbox.remaining_tasks;
+            let timeout = reply_timeout.min(deadline.since(BootClock.now()));
             let waited = self.progress.wait_timeout_while(mailbox, timeout, |mailbox| !mailbox.has_progressed(before));
             let (after, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-            goes_on = after.is_in_use() && !timeout.timed_out() && BootClock.now() < end;
+            goes_on = after.is_in_use() && !timeout.timed_out() && BootClock.now() < deadline;
             mailbox = after;
         }
-        mailbox.finish = Finish::No;
+        mailbox.shutdown = Shutdown::NotRequested;
     }
 
     /// Closes a forked child's copies of the connections, unless the mailbox was locked at the time of the fork.
@@ -223,7 +223,7 @@ impl Driver {
         let mut mailbox = lock(&self.mailbox);
         mailbox.sources = sources.iter().map(Arc::downgrade).collect();
         mailbox.wakes_at = deadline;
-        mailbox.jobs.is_empty() && mailbox.finish != Finish::Asked && !mailbox.pauses
+        mailbox.jobs.is_empty() && mailbox.shutdown != Shutdown::Requested && !mailbox.is_pause_requested
     }
 }
 
@@ -265,50 +265,50 @@ impl DriverThread {
         self.driver.thread_id.store(rustix::thread::gettid().as_raw_nonzero().get(), Ordering::Relaxed);
         let driver = Arc::clone(&self.driver);
         loop {
-            if catch_unwind(AssertUnwindSafe(|| self.attend())).is_err() {
+            if catch_unwind(AssertUnwindSafe(|| self.run_once())).is_err() {
                 self.sessions.clear();
             }
             let mut mailbox = lock(&driver.mailbox);
-            if mailbox.jobs.is_empty() && (mailbox.pauses || self.sessions.is_empty()) {
+            if mailbox.jobs.is_empty() && (mailbox.is_pause_requested || self.sessions.is_empty()) {
                 // Drop idle sessions. Restarting the thread just for them would make Python warn about forking a
                 // multithreaded process.
                 self.sessions.retain(|driven| driven.idle_since.is_none());
                 mailbox.host_waker = None;
-                mailbox.pauses = false;
-                mailbox.left = (!self.sessions.is_empty()).then_some(self);
+                mailbox.is_pause_requested = false;
+                mailbox.paused = (!self.sessions.is_empty()).then_some(self);
                 break;
             }
         }
         driver.progress.notify_all();
     }
 
-    fn attend(&mut self) {
+    fn run_once(&mut self) {
         self.wait();
         self.start_jobs();
         self.sessions.iter_mut().for_each(DriverSession::turn);
-        self.sweep();
+        self.remove_idle_sessions();
     }
 
     fn start_jobs(&mut self) {
         let mut mailbox = lock(&self.driver.mailbox);
-        let is_asked = mailbox.finish == Finish::Asked;
-        if is_asked {
-            mailbox.finish = Finish::Begun;
+        let is_shutdown_requested = mailbox.shutdown == Shutdown::Requested;
+        if is_shutdown_requested {
+            mailbox.shutdown = Shutdown::InProgress;
         }
         drop(mailbox);
         // Take one job at a time, so that the others stay queued if a job panics.
-        let busy_until = BootClock.now().after(BUSY_WAIT);
+        let busy_until = BootClock.now().after(BUSY_POLL_INTERVAL);
         while let Some(job) = self.next_job() {
             if !matches!(job.kind, JobKind::Run(..)) {
                 self.busy_until = busy_until;
             }
-            self.begin(job);
+            self.start_job(job);
         }
-        if is_asked {
+        if is_shutdown_requested {
             // An operation can only be canceled once it has started.
             self.sessions.iter_mut().for_each(DriverSession::turn);
             for job in self.sessions.iter_mut().flat_map(DriverSession::shut_down).collect::<Vec<_>>() {
-                self.begin(job);
+                self.start_job(job);
             }
         }
     }
@@ -319,43 +319,43 @@ impl DriverThread {
 
     /// Starts a job in the driver's session for the job's pool, or in a borrowed session if the job needs a specific
     /// one.
-    fn begin(&mut self, Job { pool, mut kind }: Job) {
+    fn start_job(&mut self, Job { pool, mut kind }: Job) {
         let awaiting = match &mut kind {
             JobKind::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
             JobKind::EnsureRelease(lease, _) if lease.is_release_confirmed() => return,
             JobKind::Renew(renewal) => {
-                renewal.is_renewed = true;
+                renewal.is_active = true;
                 None
             }
             JobKind::Release(lease) => pool.check_out_awaiting(&lease.lock_state().key),
             JobKind::Flush(session) => session.take(),
             JobKind::Run(..) | JobKind::EnsureRelease(..) | JobKind::Later(..) | JobKind::Repair => None,
         };
-        let is_lent = awaiting.is_some();
-        let known = self.sessions.iter_mut().find(|driven| !is_lent && driven.serves(&pool));
+        let is_borrowed = awaiting.is_some();
+        let known = self.sessions.iter_mut().find(|driven| !is_borrowed && driven.serves(&pool));
         if let Some(driven) = known {
-            return driven.begin(kind);
+            return driven.start_job(kind);
         }
         let session = awaiting.unwrap_or_else(|| pool.new_session());
-        let mut driven = DriverSession::new(pool, session, is_lent, &self.host_waker);
-        driven.begin(kind);
+        let mut driven = DriverSession::new(pool, session, is_borrowed, &self.host_waker);
+        driven.start_job(kind);
         self.sessions.push(driven);
     }
 
     /// Returns finished borrowed sessions to their pools, and closes sessions whose idle timeout has elapsed.
-    fn sweep(&mut self) {
+    fn remove_idle_sessions(&mut self) {
         let now = BootClock.now();
-        let is_finishing = lock(&self.driver.mailbox).finish != Finish::No;
+        let is_shutting_down = lock(&self.driver.mailbox).shutdown != Shutdown::NotRequested;
         for mut driven in std::mem::take(&mut self.sessions) {
-            if driven.try_continue(now, is_finishing) {
+            if driven.try_continue(now, is_shutting_down) {
                 self.sessions.push(driven);
-            } else if driven.is_lent {
+            } else if driven.is_borrowed {
                 driven.pool.check_in(driven.session);
             }
         }
-        if is_finishing {
-            lock(&self.driver.mailbox).foreground =
-                self.sessions.iter().map(|driven| driven.foreground() + driven.session.pending_repairs()).sum();
+        if is_shutting_down {
+            lock(&self.driver.mailbox).remaining_tasks =
+                self.sessions.iter().map(|driven| driven.foreground_tasks() + driven.session.pending_repairs()).sum();
             self.driver.progress.notify_all();
         }
     }
@@ -364,23 +364,23 @@ impl DriverThread {
     fn wait(&mut self) {
         self.driver.is_asleep.store(true, Ordering::SeqCst);
         let now = BootClock.now();
-        let (sources, deadline) = self.awaited(now);
+        let (sources, deadline) = self.next_wait(now);
         let may_sleep = self.driver.may_sleep(&sources, deadline);
         let timeout = if may_sleep { deadline.since(now) } else { Duration::ZERO };
-        let woke = || self.driver.is_asleep.store(false, Ordering::SeqCst);
+        let mark_awake = || self.driver.is_asleep.store(false, Ordering::SeqCst);
         // On failure, the next turn polls the descriptors again.
-        _ = blocking::poll_then(&sources, timeout, woke);
-        let late = BootClock.now().since(now.after(timeout));
-        if late > STALL_THRESHOLD {
-            self.sessions.iter().for_each(|driven| driven.session.record_stall(late));
+        _ = blocking::poll_then(&sources, timeout, mark_awake);
+        let overrun = BootClock.now().since(now.after(timeout));
+        if overrun > STALL_THRESHOLD {
+            self.sessions.iter().for_each(|driven| driven.session.record_stall(overrun));
         }
         self.wake_session.turn();
     }
 
     /// Returns the sources that the sessions are waiting for, and the deadline for the wait.
-    fn awaited(&self, now: Instant) -> (Vec<Arc<Source>>, Instant) {
+    fn next_wait(&self, now: Instant) -> (Vec<Arc<Source>>, Instant) {
         let mut sources = self.wake_session.wait().sources;
-        let mut deadline = if now < self.busy_until { self.busy_until } else { now.after(MAX_WAIT) };
+        let mut deadline = if now < self.busy_until { self.busy_until } else { now.after(MAX_DRIVER_WAIT) };
         for driven in &self.sessions {
             let wait = driven.session.wait();
             sources.extend(wait.sources);
@@ -408,7 +408,7 @@ mod tests {
 
     /// Reports each event to the test, and runs `on_renewal` on the driver thread.
     struct Reporter {
-        told: Sender<&'static str>,
+        sender: Sender<&'static str>,
         on_renewal: fn(),
     }
 
@@ -416,11 +416,11 @@ mod tests {
         fn on_extension_attempt(&self, _: bool, _: Duration) {}
 
         fn on_lost(&self, _: Reason) {
-            _ = self.told.send("lost");
+            _ = self.sender.send("lost");
         }
 
         fn on_renewal_due(&self, _: Ttl) {
-            _ = self.told.send("renew");
+            _ = self.sender.send("renew");
             (self.on_renewal)();
         }
 
@@ -429,20 +429,20 @@ mod tests {
 
     /// Creates a lease on a delegated master. The listener is responsible for renewing the lease, but never does.
     fn lease(ttl_ms: u64, on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
-        let (told, woken) = channel();
+        let (sender, events) = channel();
         let lock_state = LockState::new(vec![b"r".to_vec()], b"k".to_vec(), Arc::default());
         let (now, ttl) = (BootClock.now(), Ttl { ms: ttl_ms, drift_ms: 2 });
         let mut state = Lease::new(ttl, ttl.expires_at(now));
         state.start_renewal(now, None);
-        (Arc::new(SharedLease::new(Arc::new(lock_state), 1, state, Arc::new(Reporter { told, on_renewal }))), woken)
+        (Arc::new(SharedLease::new(Arc::new(lock_state), 1, state, Arc::new(Reporter { sender, on_renewal }))), events)
     }
 
     /// Creates a lease whose renewal is almost due. Expiry is minutes away, so a busy machine cannot affect the test.
     fn due_lease(on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
-        let (lease, woken) = lease(600_000, on_renewal);
+        let (lease, events) = lease(600_000, on_renewal);
         let Step::Wait(due) = lease.with(|state| state.next_step(BootClock.now())) else { unreachable!() };
         advance_to_just_before(&lease, due);
-        (lease, woken)
+        (lease, events)
     }
 
     fn advance_to_just_before(lease: &SharedLease, instant: Instant) {
@@ -456,12 +456,12 @@ mod tests {
     }
 
     fn renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) {
-        try_to_renew(driver, lease).unwrap();
+        try_renew(driver, lease).unwrap();
     }
 
-    fn try_to_renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) -> io::Result<()> {
+    fn try_renew(driver: &Arc<Driver>, lease: &Arc<SharedLease>) -> io::Result<()> {
         let kind = JobKind::Renew(Renewal::new(Arc::clone(lease)));
-        driver.post(Job { pool: pool(), kind }, BootClock.now())
+        driver.submit(Job { pool: pool(), kind }, BootClock.now())
     }
 
     fn wait_for_end(driver: &Driver) {
@@ -474,35 +474,35 @@ mod tests {
     #[test]
     fn reports_renewal_then_loss() {
         let driver = Arc::default();
-        let (lease, woken) = due_lease(|| ());
+        let (lease, events) = due_lease(|| ());
         renew(&driver, &lease);
-        assert_eq!(woken.recv_timeout(LONG), Ok("renew"));
+        assert_eq!(events.recv_timeout(LONG), Ok("renew"));
         advance_to_just_before(&lease, lease.with(|state| state.lost_at()));
-        assert!(std::iter::from_fn(|| woken.recv_timeout(LONG).ok()).any(|event| event == "lost"));
+        assert!(std::iter::from_fn(|| events.recv_timeout(LONG).ok()).any(|event| event == "lost"));
     }
 
     #[test]
     fn release_stops_renewal_and_thread() {
         let driver = Arc::default();
-        let (lease, woken) = lease(60_000, || ());
+        let (lease, events) = lease(60_000, || ());
         renew(&driver, &lease);
         assert!(lease.with(|state| state.begin_release(BootClock.now())));
         drop(lease);
-        assert!(woken.recv_timeout(LONG).is_err(), "the driver should drop the lease");
+        assert!(events.recv_timeout(LONG).is_err(), "the driver should drop the lease");
         wait_for_end(&driver);
     }
 
     #[test]
     fn panic_loses_leases_and_driver_recovers() {
         let driver = Arc::default();
-        let (other, other_heard) = lease(60_000, || ());
+        let (other, other_events) = lease(60_000, || ());
         renew(&driver, &other);
-        let (broken, _heard) = due_lease(|| panic!("deliberate panic"));
+        let (broken, _events) = due_lease(|| panic!("deliberate panic"));
         renew(&driver, &broken);
-        assert_eq!(other_heard.recv_timeout(LONG), Ok("lost"));
-        let (next, next_heard) = due_lease(|| ());
+        assert_eq!(other_events.recv_timeout(LONG), Ok("lost"));
+        let (next, next_events) = due_lease(|| ());
         renew(&driver, &next);
-        assert_eq!(next_heard.recv_timeout(LONG), Ok("renew"));
+        assert_eq!(next_events.recv_timeout(LONG), Ok("renew"));
     }
 
     #[test]
@@ -511,10 +511,10 @@ mod tests {
         let (open, gate) = channel();
         call(&driver, move || gate.recv().unwrap()); // block the thread so that the next two jobs queue up
         call(&driver, || panic!("deliberate panic"));
-        let (lease, woken) = due_lease(|| ());
+        let (lease, events) = due_lease(|| ());
         renew(&driver, &lease);
         open.send(()).unwrap();
-        assert!(woken.recv_timeout(LONG).is_ok());
+        assert!(events.recv_timeout(LONG).is_ok());
     }
 
     fn call(driver: &Arc<Driver>, work: impl FnOnce() + Send + 'static) {
@@ -528,34 +528,34 @@ mod tests {
     #[test]
     fn spawn_failure_leaves_lease_valid() {
         let driver: Arc<Driver> = Arc::default();
-        let (lease, woken) = lease(60_000, || ());
-        driver.is_refused.store(true, Ordering::Relaxed);
-        assert!(try_to_renew(&driver, &lease).is_err());
+        let (lease, events) = lease(60_000, || ());
+        driver.fails_to_start.store(true, Ordering::Relaxed);
+        assert!(try_renew(&driver, &lease).is_err());
         assert_eq!(lease.with(|state| state.failure_reason(Instant::default())), None, "the lease is still valid");
-        assert!(woken.try_recv().is_err());
+        assert!(events.try_recv().is_err());
     }
 
     #[test]
     fn spawn_failure_after_fork_loses_leases() {
         let driver: Arc<Driver> = Arc::default();
-        let (lease, woken) = lease(60_000, || ());
+        let (lease, events) = lease(60_000, || ());
         renew(&driver, &lease);
         driver.pause();
-        driver.is_refused.store(true, Ordering::Relaxed);
+        driver.fails_to_start.store(true, Ordering::Relaxed);
         assert!(driver.resume().is_err());
-        assert_eq!(woken.recv_timeout(LONG), Ok("lost"));
+        assert_eq!(events.recv_timeout(LONG), Ok("lost"));
         assert!(!lock(&driver.mailbox).is_in_use());
     }
 
     #[test]
     fn job_during_fork_starts_thread() {
         let driver: Arc<Driver> = Arc::default();
-        let (lease, _heard) = lease(60_000, || ());
+        let (lease, _events) = lease(60_000, || ());
         renew(&driver, &lease);
         driver.pause();
-        let (other, other_heard) = due_lease(|| ());
+        let (other, other_events) = due_lease(|| ());
         renew(&driver, &other);
-        assert!(other_heard.recv_timeout(LONG).is_ok());
+        assert!(other_events.recv_timeout(LONG).is_ok());
         driver.resume().unwrap();
     }
 
@@ -563,20 +563,20 @@ mod tests {
     #[test]
     fn wait_is_capped() {
         let mut thread = DriverThread::new(&Arc::default()).unwrap();
-        let (lease, _heard) = lease(1_000_000_000, || ());
-        thread.begin(Job { pool: pool(), kind: JobKind::Renew(Renewal::new(lease)) });
+        let (lease, _events) = lease(1_000_000_000, || ());
+        thread.start_job(Job { pool: pool(), kind: JobKind::Renew(Renewal::new(lease)) });
         thread.sessions.iter_mut().for_each(DriverSession::turn);
         let now = BootClock.now();
-        assert_eq!(thread.awaited(now).1, now.after(MAX_WAIT));
+        assert_eq!(thread.next_wait(now).1, now.after(MAX_DRIVER_WAIT));
     }
 
     /// The driver borrows a session with an outstanding command for a lock, so that the release cannot overtake that
     /// command. The session then returns to the pool, where other threads use it.
     #[test]
     fn returned_session_wakes_next_user() {
-        let silent: HostWaker = Arc::new(|| ());
+        let no_op: HostWaker = Arc::new(|| ());
         let pool = pool();
-        let mut session = DriverSession::new(Arc::clone(&pool), pool.new_session(), true, &silent).session;
+        let mut session = DriverSession::new(Arc::clone(&pool), pool.new_session(), true, &no_op).session;
         let changed = Arc::new(tokio::sync::Notify::new());
         let change = Arc::clone(&changed);
         session.spawn(|_| async move { change.notified().await });
@@ -590,7 +590,7 @@ mod tests {
     #[test]
     fn survives_concurrent_forks() {
         let driver: Arc<Driver> = Arc::default();
-        let (lease, _heard) = lease(60_000, || ());
+        let (lease, _events) = lease(60_000, || ());
         renew(&driver, &lease);
         let (done, all_done) = channel();
         for _ in 0..4 {
@@ -620,9 +620,9 @@ mod tests {
     #[test]
     fn thread_blocks_signals() {
         let driver = Arc::default();
-        let (tell, told) = channel();
-        call(&driver, move || tell.send(blocks_signals()).unwrap());
-        assert_eq!(told.recv_timeout(LONG), Ok(true));
+        let (sender, receiver) = channel();
+        call(&driver, move || sender.send(blocks_signals()).unwrap());
+        assert_eq!(receiver.recv_timeout(LONG), Ok(true));
         assert!(!blocks_signals(), "the caller's signal mask should be unchanged");
     }
 
@@ -630,7 +630,7 @@ mod tests {
     fn shut_down_stops_sleeping_thread() {
         let driver = Arc::new(Driver::default());
         driver.shut_down(LONG); // returns immediately, because no thread is running
-        let (lease, _heard) = lease(600_000, || ());
+        let (lease, _events) = lease(600_000, || ());
         renew(&driver, &lease);
         while lock(&driver.mailbox).wakes_at < BootClock.now() {
             thread::yield_now(); // let the thread fall asleep, so that the very first wake-up is tested
