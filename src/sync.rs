@@ -25,10 +25,10 @@ pub(crate) fn poll(
     fds: &mut [rustix::event::PollFd<'_>],
     timeout: Option<&rustix::event::Timespec>,
 ) -> rustix::io::Result<usize> {
-    let at_once = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
+    let zero = rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 };
     loop {
-        let ready = rustix::event::poll(fds, Some(&at_once))?;
-        if ready > 0 || timeout == Some(&at_once) {
+        let ready = rustix::event::poll(fds, Some(&zero))?;
+        if ready > 0 || timeout == Some(&zero) {
             return Ok(ready);
         }
         thread::yield_now();

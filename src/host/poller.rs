@@ -131,7 +131,7 @@ impl Watched {
 
     fn notify(&self, event: &Event) {
         if event.is_read_closed() {
-            self.source.ended();
+            self.source.mark_read_closed();
         }
         let broken = event.is_error();
         self.source.ready(event.is_readable() || broken, event.is_writable() || event.is_write_closed() || broken);

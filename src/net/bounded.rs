@@ -76,14 +76,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
         let before = buf.filled().len();
         std::task::ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
         let read = (buf.filled().len() - before) as u64;
-        let Some(left) = self.allowance.checked_sub(read) else {
+        let Some(remaining) = self.allowance.checked_sub(read) else {
             buf.set_filled(before);
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
                 "the server sent more data than expected",
             )));
         };
-        self.allowance = left;
+        self.allowance = remaining;
         Poll::Ready(Ok(()))
     }
 }
@@ -113,7 +113,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     /// Returns how many bytes a stream accepts from a flooding server while `commands` commands are outstanding.
-    fn taken(commands: usize) -> usize {
+    fn bytes_accepted(commands: usize) -> usize {
         let (near, mut far) = tokio::io::duplex(1 << 22);
         far.write_all(&vec![b'x'; 1 << 22]).now_or_never().unwrap().unwrap();
         let outstanding = Outstanding::default();
@@ -138,12 +138,12 @@ mod tests {
 
     #[test]
     fn flood_aborts_connection() {
-        assert!(taken(0) <= 1 << 16);
+        assert!(bytes_accepted(0) <= 1 << 16);
     }
 
     #[test]
     fn allowance_grows_with_outstanding_commands() {
-        assert!((200 * 1024..=(1 << 16) + (1 << 20)).contains(&taken(1000)), "{}", taken(1000));
+        assert!((200 * 1024..=(1 << 16) + (1 << 20)).contains(&bytes_accepted(1000)), "{}", bytes_accepted(1000));
     }
 
     #[test]

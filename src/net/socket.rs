@@ -29,26 +29,27 @@ pub struct UnreachableAddresses(Mutex<HashSet<SocketAddr>>);
 impl UnreachableAddresses {
     /// Returns `addresses` in the order to try them: alternating between IPv6 and IPv4 (RFC 8305, section 4), with
     /// previously unreachable addresses last.
-    fn sorted(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+    fn in_attempt_order(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
         let is_first =
             |address: &&SocketAddr| addresses.first().is_some_and(|first| first.is_ipv6() == address.is_ipv6());
         let (some, others): (Vec<&SocketAddr>, Vec<&SocketAddr>) = addresses.iter().partition(is_first);
         let turns = some.into_iter().enumerate().map(|(turn, address)| (2 * turn, *address));
         let turns = turns.chain(others.into_iter().enumerate().map(|(turn, address)| (2 * turn + 1, *address)));
         let unreachable = lock(&self.0);
-        let mut sorted: Vec<_> = turns.map(|(turn, address)| (unreachable.contains(&address), turn, address)).collect();
+        let mut in_attempt_order: Vec<_> =
+            turns.map(|(turn, address)| (unreachable.contains(&address), turn, address)).collect();
         drop(unreachable);
-        sorted.sort_unstable();
-        sorted.into_iter().map(|(_, _, address)| address).collect()
+        in_attempt_order.sort_unstable();
+        in_attempt_order.into_iter().map(|(_, _, address)| address).collect()
     }
 
     /// Records whether a connection attempt succeeded, unless the mutex is locked.
     ///
     /// Never blocks, because a forked child drops its parent's attempts, and the thread holding the mutex may not exist
     /// in the child.
-    fn record(&self, address: SocketAddr, is_reached: bool) {
+    fn record(&self, address: SocketAddr, is_connected: bool) {
         let Ok(mut unreachable) = self.0.try_lock() else { return };
-        if is_reached {
+        if is_connected {
             unreachable.remove(&address);
         } else if unreachable.len() < MAX_REMEMBERED {
             unreachable.insert(address);
@@ -60,12 +61,12 @@ impl UnreachableAddresses {
 struct ConnectAttempt<'a> {
     address: SocketAddr,
     unreachable: &'a UnreachableAddresses,
-    is_reached: bool,
+    is_connected: bool,
 }
 
 impl Drop for ConnectAttempt<'_> {
     fn drop(&mut self) {
-        self.unreachable.record(self.address, self.is_reached);
+        self.unreachable.record(self.address, self.is_connected);
     }
 }
 
@@ -80,24 +81,24 @@ pub async fn connect_any(
     handle: &Handle,
 ) -> io::Result<Socket> {
     let connect = |address| async move {
-        let mut attempt = ConnectAttempt { address, unreachable, is_reached: false };
+        let mut attempt = ConnectAttempt { address, unreachable, is_connected: false };
         let socket = connect_tcp(address, keepalive, handle).await?;
-        attempt.is_reached = true;
+        attempt.is_connected = true;
         Ok(socket)
     };
     let no_address = || io::Error::new(io::ErrorKind::NotFound, "hostname did not resolve to any address");
-    race(unreachable.sorted(addresses).into_iter().map(connect), HEAD_START, handle)
+    race(unreachable.in_attempt_order(addresses).into_iter().map(connect), HEAD_START, handle)
         .await
         .unwrap_or_else(|| Err(no_address()))
 }
 
 /// Connects to a Unix domain socket.
 pub async fn connect_unix(path: &Path, handle: &Handle) -> io::Result<Socket> {
-    connected(os::connect_unix(path)?, handle).await
+    finish_connect(os::connect_unix(path)?, handle).await
 }
 
 async fn connect_tcp(address: SocketAddr, keepalive: &Keepalive, handle: &Handle) -> io::Result<Socket> {
-    let socket = connected(TcpStream::connect(address)?.into(), handle).await?;
+    let socket = finish_connect(TcpStream::connect(address)?.into(), handle).await?;
     // Disable Nagle's algorithm: a command is one small packet, and must not wait for the previous one's ACK.
     socket.source().socket().set_nodelay(true)?;
     match set_keepalive(&socket, keepalive) {
@@ -109,7 +110,7 @@ async fn connect_tcp(address: SocketAddr, keepalive: &Keepalive, handle: &Handle
 }
 
 /// Waits for a non-blocking `connect` to complete.
-async fn connected(socket: OwnedFd, handle: &Handle) -> io::Result<Socket> {
+async fn finish_connect(socket: OwnedFd, handle: &Handle) -> io::Result<Socket> {
     let socket = Socket::new(Source::new(socket), handle);
     std::future::poll_fn(|cx| socket.source().poll_writable(cx)).await;
     match socket.source().socket().take_error()? {
@@ -149,30 +150,30 @@ mod tests {
     fn address_families_are_interleaved() {
         let (unreachable, mixed) =
             (UnreachableAddresses::default(), addresses(&["[::1]:1", "[::2]:1", "1.1.1.1:1", "2.2.2.2:1"]));
-        assert_eq!(unreachable.sorted(&mixed), addresses(&["[::1]:1", "1.1.1.1:1", "[::2]:1", "2.2.2.2:1"]));
-        assert_eq!(unreachable.sorted(&mixed[2..]), mixed[2..]);
-        assert_eq!(unreachable.sorted(&[]), []);
+        assert_eq!(unreachable.in_attempt_order(&mixed), addresses(&["[::1]:1", "1.1.1.1:1", "[::2]:1", "2.2.2.2:1"]));
+        assert_eq!(unreachable.in_attempt_order(&mixed[2..]), mixed[2..]);
+        assert_eq!(unreachable.in_attempt_order(&[]), []);
     }
 
     #[test]
     fn dropping_attempt_does_not_block() {
         let (unreachable, all) = (UnreachableAddresses::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1"]));
         let held = lock(&unreachable.0);
-        drop(ConnectAttempt { address: all[0], unreachable: &unreachable, is_reached: false });
+        drop(ConnectAttempt { address: all[0], unreachable: &unreachable, is_connected: false });
         drop(held);
-        assert_eq!(unreachable.sorted(&all), all);
+        assert_eq!(unreachable.in_attempt_order(&all), all);
     }
 
     #[test]
     fn failed_address_is_last_until_it_connects() {
         let (unreachable, all) = (UnreachableAddresses::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1", "3.3.3.3:1"]));
-        let attempt = |index: usize, is_reached| {
-            drop(ConnectAttempt { address: all[index], unreachable: &unreachable, is_reached })
+        let attempt = |index: usize, is_connected| {
+            drop(ConnectAttempt { address: all[index], unreachable: &unreachable, is_connected })
         };
         attempt(0, false);
         attempt(1, true);
-        assert_eq!(unreachable.sorted(&all), [all[1], all[2], all[0]]);
+        assert_eq!(unreachable.in_attempt_order(&all), [all[1], all[2], all[0]]);
         attempt(0, true);
-        assert_eq!(unreachable.sorted(&all), all);
+        assert_eq!(unreachable.in_attempt_order(&all), all);
     }
 }

@@ -23,14 +23,14 @@ pub const fn on_fork() {}
 
 /// The clock's initial reading. The standard library does not expose the system uptime, and this offset keeps the start
 /// time of a long-running server from falling before the clock's zero.
-const FIRST: Duration = Duration::from_secs(365 * 24 * 3600);
+const INITIAL_UPTIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// Returns the time on the performance counter, a monotonic clock that keeps running while the machine is suspended.
 #[must_use]
 #[expect(clippy::disallowed_methods, reason = "on Windows, this clock includes suspended time")]
 pub fn since_boot() -> Duration {
     static START: OnceLock<Instant> = OnceLock::new();
-    FIRST + START.get_or_init(Instant::now).elapsed()
+    INITIAL_UPTIME + START.get_or_init(Instant::now).elapsed()
 }
 
 /// Returns `u64::MAX`, because Windows has no per-process limit on sockets.

@@ -30,8 +30,8 @@ pub(crate) fn lock<T: ?Sized>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 /// With a plain `Box::pin`, the caller's stack frame would reserve space for the whole future during every poll.
 /// Threads may have as little as 64 KiB of stack.
 #[inline(never)]
-pub(crate) fn on_heap<'a, F: Future + Send + 'a>(make: impl FnOnce() -> F) -> BoxFuture<'a, F::Output> {
-    Box::pin(make())
+pub(crate) fn on_heap<'a, F: Future + Send + 'a>(create: impl FnOnce() -> F) -> BoxFuture<'a, F::Output> {
+    Box::pin(create())
 }
 
 /// The descriptors and the next deadline that a session is waiting for.
@@ -54,13 +54,13 @@ struct Shared {
     deferrals: Deferrals,
     spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
     sources: Mutex<Vec<Arc<Source>>>,
-    parked_time: Mutex<ParkedTime>,
-    woken: Arc<Woken>,
+    undriven: Mutex<UndrivenTime>,
+    executor_waker: Arc<ExecutorWaker>,
 }
 
 /// Tracks the time during which no host was driving the executor.
 #[derive(Default)]
-struct ParkedTime {
+struct UndrivenTime {
     /// Set by [`Executor::park`], and cleared by [`Executor::unpark`].
     parked_at: Option<Instant>,
     /// The total duration of all completed parks and recorded stalls.
@@ -80,9 +80,9 @@ impl Handle {
         &*self.0.effects
     }
 
-    /// Calls `use_it` with the session's random number generator. Use this for retry delays, never for lock values.
-    pub fn with_random<T>(&self, use_it: impl FnOnce(&mut StdRng) -> T) -> T {
-        use_it(&mut lock(&self.0.random))
+    /// Calls `draw` with the session's random number generator. Use this for retry delays, never for lock values.
+    pub fn with_random<T>(&self, draw: impl FnOnce(&mut StdRng) -> T) -> T {
+        draw(&mut lock(&self.0.random))
     }
 
     /// Returns the deferrals that postpone this session's default timeouts.
@@ -126,14 +126,18 @@ impl Handle {
         self.timeout_at(self.now().after(duration), work)
     }
 
-    /// Returns the result of `work`, or `None` if `work` takes longer than `allowed`. Time during which the executor
+    /// Returns the result of `work`, or `None` if `work` takes longer than `duration`. Time during which the executor
     /// was not driven is excluded, because a handshake cannot make progress then.
-    pub async fn timeout_while_driven<T>(&self, allowed: Duration, work: impl Future<Output = T> + Unpin) -> Option<T> {
+    pub async fn timeout_while_driven<T>(
+        &self,
+        duration: Duration,
+        work: impl Future<Output = T> + Unpin,
+    ) -> Option<T> {
         let start = self.now();
         let absent = self.undriven_time();
         let mut work = work;
         loop {
-            let deadline = start.after(allowed.saturating_add(self.undriven_time().saturating_sub(absent)));
+            let deadline = start.after(duration.saturating_add(self.undriven_time().saturating_sub(absent)));
             if self.now() >= deadline {
                 return None;
             }
@@ -149,18 +153,18 @@ impl Handle {
     /// against the server.
     #[must_use]
     pub fn undriven_time(&self) -> Duration {
-        lock(&self.0.parked_time).total
+        lock(&self.0.undriven).total
     }
 
     /// Enables remote wake-ups: from now on, waking a task from another thread also wakes the host.
     ///
     /// Uses `host_waker`, or [`Effects::host_waker`] if that is `None`. Has no effect if a waker is already set.
     pub fn enable_remote_wake(&self, host_waker: Option<HostWaker>) {
-        let woken = &self.0.woken;
-        if woken.host_waker.get().is_none()
+        let executor_waker = &self.0.executor_waker;
+        if executor_waker.host_waker.get().is_none()
             && let Some(host_waker) = host_waker.or_else(|| self.effects().host_waker(self).ok())
         {
-            _ = woken.host_waker.set(host_waker);
+            _ = executor_waker.host_waker.set(host_waker);
         }
     }
 
@@ -168,10 +172,10 @@ impl Handle {
     /// waker's descriptors open afterward.
     pub async fn with_remote_wake<F: Future>(&self, work: F) -> F::Output {
         let host_waker =
-            self.0.woken.host_waker.get().is_none().then(|| self.effects().host_waker(self).ok()).flatten();
+            self.0.executor_waker.host_waker.get().is_none().then(|| self.effects().host_waker(self).ok()).flatten();
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|cx| {
-            let waker = Waker::from(Arc::new(TaskAndHost(cx.waker().clone(), host_waker.clone())));
+            let waker = Waker::from(Arc::new(TaskAndHostWaker(cx.waker().clone(), host_waker.clone())));
             work.as_mut().poll(&mut Context::from_waker(&waker))
         })
         .await
@@ -179,7 +183,7 @@ impl Handle {
 
     /// Records that the host is no longer waiting, so that tasks woken by the host itself do not call the host waker.
     pub fn end_wait(&self) {
-        self.0.woken.is_host_waiting.store(false, Ordering::SeqCst);
+        self.0.executor_waker.is_host_waiting.store(false, Ordering::SeqCst);
     }
 
     /// Adds `source` to the sources that the host polls, until [`Handle::unwatch`] is called.
@@ -251,20 +255,20 @@ impl std::fmt::Debug for Executor {
 }
 
 /// The executor's waker. Records that a task was woken, and wakes the host if the host is waiting.
-struct Woken {
-    any: AtomicBool,
+struct ExecutorWaker {
+    is_woken: AtomicBool,
     is_host_waiting: AtomicBool,
     host_waker: OnceLock<HostWaker>,
 }
 
-impl Wake for Woken {
+impl Wake for ExecutorWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
-    /// Can be called from any thread. Either the host sees `any` before waiting, or this call sees `is_host_waiting`.
+    /// Can be called from any thread. Either the host sees `is_woken` before waiting, or this call sees `is_host_waiting`.
     fn wake_by_ref(self: &Arc<Self>) {
-        self.any.store(true, Ordering::SeqCst);
+        self.is_woken.store(true, Ordering::SeqCst);
         if self.is_host_waiting.load(Ordering::SeqCst)
             && let Some(host_waker) = self.host_waker.get()
         {
@@ -274,9 +278,9 @@ impl Wake for Woken {
 }
 
 /// A waker that wakes both a task and the task's host.
-struct TaskAndHost(Waker, Option<HostWaker>);
+struct TaskAndHostWaker(Waker, Option<HostWaker>);
 
-impl Wake for TaskAndHost {
+impl Wake for TaskAndHostWaker {
     fn wake(self: Arc<Self>) {
         self.0.wake_by_ref();
         if let Some(host_waker) = &self.1 {
@@ -309,9 +313,9 @@ impl Executor {
             deferrals: Deferrals::default(),
             spawned: Mutex::default(),
             sources: Mutex::default(),
-            parked_time: Mutex::default(),
-            woken: Arc::new(Woken {
-                any: AtomicBool::new(true),
+            undriven: Mutex::default(),
+            executor_waker: Arc::new(ExecutorWaker {
+                is_woken: AtomicBool::new(true),
                 is_host_waiting: AtomicBool::new(false),
                 host_waker: OnceLock::new(),
             }),
@@ -339,48 +343,48 @@ impl Executor {
 
     /// Records that a host is driving the executor again.
     pub fn unpark(&self) {
-        let mut parked_time = lock(&self.handle.0.parked_time);
-        if let Some(parked_at) = parked_time.parked_at.take() {
-            parked_time.total += self.handle.now().since(parked_at);
+        let mut undriven = lock(&self.handle.0.undriven);
+        if let Some(parked_at) = undriven.parked_at.take() {
+            undriven.total += self.handle.now().since(parked_at);
         }
     }
 
     /// Records that no host will drive the executor until [`Executor::unpark`] is called.
     pub fn park(&self) {
-        lock(&self.handle.0.parked_time).parked_at = Some(self.handle.now());
+        lock(&self.handle.0.undriven).parked_at = Some(self.handle.now());
     }
 
     /// Returns when the executor was parked, or `None` if it is not parked.
     #[must_use]
     pub fn parked_at(&self) -> Option<Instant> {
-        lock(&self.handle.0.parked_time).parked_at
+        lock(&self.handle.0.undriven).parked_at
     }
 
     /// Records that the executor was not driven for `absent`, even though it was not parked.
     pub fn record_stall(&self, absent: Duration) {
-        lock(&self.handle.0.parked_time).total += absent;
+        lock(&self.handle.0.undriven).total += absent;
     }
 
     /// Returns what the tasks are waiting for. The host calls this immediately before waiting. If another thread has
     /// woken a task since the last run, the returned deadline is in the past.
     #[must_use]
     pub fn wait(&self) -> Wait {
-        let woken = &self.handle.0.woken;
-        woken.is_host_waiting.store(true, Ordering::SeqCst);
-        let at_once = woken.any.load(Ordering::SeqCst).then(Instant::default);
+        let executor_waker = &self.handle.0.executor_waker;
+        executor_waker.is_host_waiting.store(true, Ordering::SeqCst);
+        let at_once = executor_waker.is_woken.load(Ordering::SeqCst).then(Instant::default);
         let sources = lock(&self.handle.0.sources).clone();
         Wait { sources, deadline: at_once.or_else(|| self.next_deadline()) }
     }
 
     fn poll_woken(&mut self) {
-        let woken = Arc::clone(&self.handle.0.woken);
-        let waker = Waker::from(Arc::clone(&woken));
+        let executor_waker = Arc::clone(&self.handle.0.executor_waker);
+        let waker = Waker::from(Arc::clone(&executor_waker));
         let mut cx = Context::from_waker(&waker);
         loop {
-            woken.any.store(false, Ordering::SeqCst);
+            executor_waker.is_woken.store(false, Ordering::SeqCst);
             self.tasks.extend(lock(&self.handle.0.spawned).drain(..));
             let finished_one = matches!(self.tasks.poll_next_unpin(&mut cx), Poll::Ready(Some(())));
-            let more = woken.any.load(Ordering::SeqCst) || !lock(&self.handle.0.spawned).is_empty();
+            let more = executor_waker.is_woken.load(Ordering::SeqCst) || !lock(&self.handle.0.spawned).is_empty();
             if !finished_one && !more {
                 return;
             }

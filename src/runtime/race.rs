@@ -53,7 +53,7 @@ mod tests {
     use std::sync::mpsc;
 
     /// Races attempts with the given results. An attempt of `None` never completes.
-    fn raced(attempts: Vec<Option<Result<u8, u8>>>) -> Option<Result<u8, u8>> {
+    fn run_race(attempts: Vec<Option<Result<u8, u8>>>) -> Option<Result<u8, u8>> {
         let mut executor = Executor::new(Arc::new(System::default()));
         let (handle, (done, result)) = (executor.handle().clone(), mpsc::channel());
         executor.handle().spawn(async move {
@@ -75,13 +75,13 @@ mod tests {
 
     #[test]
     fn first_success_wins() {
-        assert_eq!(raced(vec![None, Some(Err(1)), None, Some(Ok(2)), Some(Ok(3))]), Some(Ok(2)));
-        assert_eq!(raced(vec![Some(Ok(1)), Some(Ok(2))]), Some(Ok(1)));
+        assert_eq!(run_race(vec![None, Some(Err(1)), None, Some(Ok(2)), Some(Ok(3))]), Some(Ok(2)));
+        assert_eq!(run_race(vec![Some(Ok(1)), Some(Ok(2))]), Some(Ok(1)));
     }
 
     #[test]
     fn returns_last_error_if_all_fail() {
-        assert_eq!(raced(vec![Some(Err(1)), Some(Err(2))]), Some(Err(2)));
-        assert_eq!(raced(vec![]), None);
+        assert_eq!(run_race(vec![Some(Err(1)), Some(Err(2))]), Some(Err(2)));
+        assert_eq!(run_race(vec![]), None);
     }
 }

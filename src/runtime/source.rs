@@ -29,7 +29,7 @@ pub struct Source {
 struct State {
     readable: bool,
     writable: bool,
-    ended: bool,
+    is_read_closed: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
 }
@@ -39,7 +39,7 @@ impl Source {
     /// [`Source::ready`].
     #[must_use]
     pub fn new(socket: OwnedFd) -> Self {
-        let state = State { readable: false, writable: false, ended: false, reader: None, writer: None };
+        let state = State { readable: false, writable: false, is_read_closed: false, reader: None, writer: None };
         Self { socket: Descriptor::new(socket.into()), state: Mutex::new(state) }
     }
 
@@ -82,8 +82,8 @@ impl Source {
     /// Records that the peer closed the connection. Unread data may still precede the EOF.
     ///
     /// An edge-triggered host must call this, because a single event may cover both the data and the EOF.
-    pub fn ended(&self) {
-        lock(&self.state).ended = true;
+    pub fn mark_read_closed(&self) {
+        lock(&self.state).is_read_closed = true;
         self.ready(true, false);
     }
 
@@ -108,7 +108,7 @@ impl Source {
     fn take_readable(&self, cx: &Context<'_>) -> Poll<bool> {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.readable) {
-            return Poll::Ready(state.ended);
+            return Poll::Ready(state.is_read_closed);
         }
         state.reader = Some(cx.waker().clone());
         Poll::Pending
@@ -146,13 +146,13 @@ impl Drop for Socket {
 
 impl AsyncRead for Socket {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let room = buf.remaining().min(READ_SIZE);
+        let capacity = buf.remaining().min(READ_SIZE);
         loop {
-            let has_ended = std::task::ready!(self.source.take_readable(cx));
-            let result = self.source.socket().read(buf.initialize_unfilled_to(room));
+            let is_read_closed = std::task::ready!(self.source.take_readable(cx));
+            let result = self.source.socket().read(buf.initialize_unfilled_to(capacity));
             let is_drained = match &result {
                 // After a short read, another read would only return `EAGAIN`, unless an EOF is pending.
-                Ok(count) => (1..room).contains(count) && !has_ended,
+                Ok(count) => (1..capacity).contains(count) && !is_read_closed,
                 Err(error) => error.kind() == ErrorKind::WouldBlock,
             };
             if !is_drained {
@@ -256,7 +256,7 @@ mod tests {
         let (mut socket, mut far, _executor) = connected();
         far.write_all(b"+OK").unwrap();
         far.shutdown(std::net::Shutdown::Write).unwrap();
-        socket.source.ended();
+        socket.source.mark_read_closed();
         assert_eq!([(); 2].map(|()| read(&mut socket)), [Some(3), Some(0)]);
     }
 

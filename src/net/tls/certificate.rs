@@ -18,7 +18,7 @@ const NETSCAPE_TYPE: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.16.840.1
 const NETSCAPE_SERVER_BIT: usize = 1;
 
 /// The extensions that OpenSSL recognizes, and which may therefore be marked critical.
-const KNOWN: [ObjectIdentifier; 11] = [
+const KNOWN_EXTENSIONS: [ObjectIdentifier; 11] = [
     rfc5280::ID_CE_KEY_USAGE,
     rfc5280::ID_CE_SUBJECT_ALT_NAME,
     rfc5280::ID_CE_BASIC_CONSTRAINTS,
@@ -53,7 +53,7 @@ impl std::ops::Deref for Certificate {
 
 impl Certificate {
     /// Parses a DER certificate. Returns `None` if the certificate is malformed or has a duplicate extension.
-    pub(super) fn read(der: &[u8]) -> Option<Self> {
+    pub(super) fn parse(der: &[u8]) -> Option<Self> {
         let whole = CertificateInner::<Raw>::from_der(der).ok()?;
         let body = whole.tbs_certificate();
         let mut ids = std::collections::BTreeSet::new();
@@ -97,7 +97,7 @@ impl Certificate {
 
     /// Returns whether this is a legacy CA certificate: one that lacks basic constraints, but that OpenSSL still
     /// accepts as a CA outside strict mode.
-    pub(super) fn is_old_ca(&self) -> bool {
+    pub(super) fn is_legacy_ca(&self) -> bool {
         let old = self.version() == Version::V1 && self.is_self_signed();
         self.basic.is_none() && self.allows(KeyUsages::KeyCertSign) && (old || self.key_usage.is_some())
     }
@@ -108,14 +108,14 @@ impl Certificate {
     }
 
     /// Returns whether the extended key usage, if present, permits use by a TLS server or by a CA for TLS servers.
-    pub(super) fn serves(&self) -> bool {
+    pub(super) fn allows_server_auth(&self) -> bool {
         self.get_extension::<ExtendedKeyUsage>()
             .is_ok_and(|found| found.is_none_or(|(_, purposes)| purposes.0.contains(&rfc5280::ID_KP_SERVER_AUTH)))
     }
 
     /// Returns whether the legacy `nsCertType` extension, if present, permits use by a TLS server. OpenSSL still checks
     /// this extension.
-    pub(super) fn serves_netscape(&self) -> bool {
+    pub(super) fn allows_netscape_server(&self) -> bool {
         self.extension(NETSCAPE_TYPE).is_none_or(|extension| {
             BitStringRef::from_der(extension.extn_value.as_bytes())
                 .is_ok_and(|types| types.bits().nth(NETSCAPE_SERVER_BIT) == Some(true))
@@ -124,7 +124,7 @@ impl Certificate {
 
     /// Returns whether the certificate has a critical extension that OpenSSL does not recognize.
     pub(super) fn has_unknown_critical(&self) -> bool {
-        self.extensions().into_iter().flatten().any(|each| each.critical && !KNOWN.contains(&each.extn_id))
+        self.extensions().into_iter().flatten().any(|each| each.critical && !KNOWN_EXTENSIONS.contains(&each.extn_id))
     }
 
     /// Returns the encoded subject alternative names and the extension's critical flag.
@@ -134,7 +134,7 @@ impl Certificate {
     }
 
     /// Returns whether the signature algorithm inside the signed data matches the outer one.
-    pub(super) fn has_one_algorithm(&self) -> bool {
+    pub(super) fn has_matching_algorithms(&self) -> bool {
         self.signature() == self.whole.signature_algorithm()
     }
 }
@@ -153,12 +153,12 @@ mod tests {
             let whole = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().to_vec();
             #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, clippy::cast_precision_loss)]
             let part = |share: f64| (share * whole.len() as f64) as usize;
-            prop_assert!(Certificate::read(&whole).is_some());
-            prop_assert!(Certificate::read(&whole[..part(cut)]).is_none());
+            prop_assert!(Certificate::parse(&whole).is_some());
+            prop_assert!(Certificate::parse(&whole[..part(cut)]).is_none());
             let mut damaged = whole.clone();
             damaged[part(at)] = byte;
-            if let Some(certificate) = Certificate::read(&damaged) {
-                _ = (certificate.serves(), certificate.serves_netscape(), certificate.is_self_signed());
+            if let Some(certificate) = Certificate::parse(&damaged) {
+                _ = (certificate.allows_server_auth(), certificate.allows_netscape_server(), certificate.is_self_signed());
             }
         }
     }

@@ -17,7 +17,7 @@ use super::rules::Rules;
 #[error("{0}")]
 struct ChainError(String);
 
-fn refusal(reason: impl Into<String>) -> Error {
+fn rejection(reason: impl Into<String>) -> Error {
     Error::Other(OtherError(Arc::new(ChainError(reason.into()))))
 }
 
@@ -26,7 +26,7 @@ pub(super) struct Chain<'a> {
     /// The master's own certificate.
     pub(super) leaf: &'a CertificateDer<'a>,
     /// The intermediate certificates that the master sent.
-    pub(super) sent: &'a [CertificateDer<'a>],
+    pub(super) intermediates: &'a [CertificateDer<'a>],
     pub(super) name: &'a ServerName<'a>,
     pub(super) now: UnixTime,
     pub(super) rules: Rules,
@@ -34,76 +34,84 @@ pub(super) struct Chain<'a> {
 }
 
 impl Chain<'_> {
-    /// Checks that the chain ends at a certificate trusted by the settings (`named`) or by the system.
-    pub(super) fn check_trust(&self, named: &[Trusted], system: &[Trusted]) -> Result<(), Error> {
-        let leaf = Certificate::read(self.leaf).ok_or(CertificateError::BadEncoding)?;
-        let trusted = || named.iter().chain(system);
+    /// Checks that the chain ends at a certificate trusted by the settings (`configured`) or by the system.
+    pub(super) fn check_trust(&self, configured: &[Trusted], system: &[Trusted]) -> Result<(), Error> {
+        let leaf = Certificate::parse(self.leaf).ok_or(CertificateError::BadEncoding)?;
+        let trusted = || configured.iter().chain(system);
         let is_trusted = trusted().any(|trusted| trusted.certificate.as_ref() == self.leaf.as_ref());
         if is_trusted && (self.rules.partial_chain || leaf.is_self_signed()) {
-            return self.rules.accept_trusted(&leaf, self.now).map_err(refusal);
+            return self.rules.check_trusted_leaf(&leaf, self.now).map_err(rejection);
         }
-        let shown = EndEntityCert::try_from(self.leaf).map_err(convert)?;
-        let mut intermediates: Vec<_> = self.sent.iter().map(|sent| CertificateDer::from(sent.as_ref())).collect();
+        let end_entity = EndEntityCert::try_from(self.leaf).map_err(to_rustls_error)?;
+        let mut intermediates: Vec<_> =
+            self.intermediates.iter().map(|intermediates| CertificateDer::from(intermediates.as_ref())).collect();
         let mut anchors = Vec::new();
         let mut roots = Vec::new();
         let mut rejected = Vec::new();
         for trusted in trusted() {
             // Only the system store can contain unparsable certificates. In the settings, they cause an earlier error.
-            let Some(root) = Certificate::read(&trusted.certificate) else { continue };
+            let Some(root) = Certificate::parse(&trusted.certificate) else { continue };
             let anchor = anchor_from_trusted_cert(&trusted.certificate).map_err(|_| "the certificate is malformed");
-            match self.rules.accept_root(&root, self.now).and(anchor) {
+            match self.rules.check_root(&root, self.now).and(anchor) {
                 Ok(anchor) => {
                     anchors.push(anchor);
                     roots.push(root);
                 }
-                Err(why) => {
+                Err(reason) => {
                     if !root.is_self_issued() {
                         intermediates.push(CertificateDer::from(trusted.certificate.as_ref()));
                     }
-                    rejected.push((root, why, &trusted.place));
+                    rejected.push((root, reason, &trusted.origin));
                 }
             }
         }
         let objection = Cell::new(None);
         let check = |path: &VerifiedPath<'_>| {
             let root = anchors.iter().zip(&roots).find(|(anchor, _)| std::ptr::eq(*anchor, path.anchor()));
-            self.rules.accept_chain(&leaf, path, root.map(|(_, root)| root)).map_err(|why| {
-                objection.set(Some(why));
+            self.rules.check_chain(&leaf, path, root.map(|(_, root)| root)).map_err(|reason| {
+                objection.set(Some(reason));
                 webpki::Error::EndEntityUsedAsCa
             })
         };
         let usage = KeyUsage::server_auth();
-        let verified =
-            shown.verify_for_usage(self.algorithms.all, &anchors, &intermediates, self.now, usage, None, Some(&check));
+        let verified = end_entity.verify_for_usage(
+            self.algorithms.all,
+            &anchors,
+            &intermediates,
+            self.now,
+            usage,
+            None,
+            Some(&check),
+        );
         let Err(error) = verified else { return Ok(()) };
-        if let Some(why) = objection.take() {
-            return Err(refusal(why));
+        if let Some(reason) = objection.take() {
+            return Err(rejection(reason));
         }
         // If the issuer is among the trusted certificates but was rejected as a root, report the reason.
         let issuers: Vec<_> =
-            intermediates.iter().filter_map(|der| Certificate::read(der)).map(|each| each.issuer().clone()).collect();
+            intermediates.iter().filter_map(|der| Certificate::parse(der)).map(|each| each.issuer().clone()).collect();
         let rejected =
             rejected.iter().find(|(root, ..)| root.subject() == leaf.issuer() || issuers.contains(root.subject()));
         match (error, rejected) {
-            (webpki::Error::UnknownIssuer, Some((_, why, place))) => {
-                Err(refusal(format!("UnknownIssuer: the issuer in {place} is not trusted: {why}")))
+            (webpki::Error::UnknownIssuer, Some((_, reason, origin))) => {
+                Err(rejection(format!("UnknownIssuer: the issuer in {origin} is not trusted: {reason}")))
             }
             (webpki::Error::CaUsedAsEndEntity, _) if leaf.is_self_signed() => {
                 Err(CertificateError::UnknownIssuer.into())
             }
-            (error, _) => Err(convert(error)),
+            (error, _) => Err(to_rustls_error(error)),
         }
     }
 
     /// Checks that the certificate is valid for the configured hostname or IP address.
     pub(super) fn check_name(&self) -> Result<(), Error> {
-        let shown = EndEntityCert::try_from(self.leaf).map_err(convert)?;
-        shown.verify_is_valid_for_subject_name(self.name).map_err(convert)
+        let end_entity = EndEntityCert::try_from(self.leaf).map_err(to_rustls_error)?;
+        end_entity.verify_is_valid_for_subject_name(self.name).map_err(to_rustls_error)
     }
 }
 
 /// Converts a webpki error into a rustls error. [`CertificateError::Other`] means that OpenSSL may decide differently.
-fn convert(error: webpki::Error) -> Error {
+fn to_rustls_error(error: webpki::Error) -> Error {
     use webpki::Error as E;
     Error::from(match error {
         E::UnknownIssuer => CertificateError::UnknownIssuer,

@@ -15,7 +15,7 @@ use tokio_rustls::rustls::{ClientConfig, DEFAULT_VERSIONS, SignatureScheme, Supp
 use x509_cert::der::Encode;
 
 use super::certificate::Certificate;
-use super::roots::{self, at, pem_certificates, read};
+use super::roots::{self, describe_file, parse_pem, read_file};
 use super::rules::Rules;
 use super::settings::{TlsError, TlsSettings};
 use super::verifier::{Unverified, Verifier};
@@ -24,12 +24,12 @@ use super::verifier::{Unverified, Verifier};
 #[derive(Debug, Default)]
 pub(super) struct NoCertificate {
     /// Set when the server requests a client certificate.
-    pub(super) is_missed: AtomicBool,
+    pub(super) was_requested: AtomicBool,
 }
 
 impl ResolvesClientCert for NoCertificate {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.is_missed.store(true, Ordering::Relaxed);
+        self.was_requested.store(true, Ordering::Relaxed);
         None
     }
 
@@ -43,18 +43,20 @@ impl TlsSettings {
     ///
     /// Session resumption is disabled, as in Python's `ssl`. A session cache would need a mutex, which another thread
     /// might hold when the process forks.
-    pub(super) fn config(&self, no_certificate: Arc<NoCertificate>) -> Result<Arc<ClientConfig>, TlsError> {
+    pub(super) fn client_config(&self, no_certificate: Arc<NoCertificate>) -> Result<Arc<ClientConfig>, TlsError> {
         let provider = Arc::new(ring::default_provider());
         let verifier = self.verifier(&provider)?;
-        let own = self.own_certificate(&provider)?;
+        let client_certificate = self.load_client_certificate(&provider)?;
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(self.versions())
             .map_err(TlsError::Provider)?
             .dangerous()
             .with_custom_certificate_verifier(verifier);
-        let mut config = match own {
+        let mut config = match client_certificate {
             None => builder.with_client_cert_resolver(no_certificate),
-            Some(own) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+            Some(client_certificate) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_certificate)))
+            }
         };
         config.resumption = Resumption::disabled();
         Ok(Arc::new(config))
@@ -71,16 +73,16 @@ impl TlsSettings {
     /// `load_verify_locations` on a default context. They are loaded even if verification is disabled, so that a wrong
     /// path is always an error, as in Python.
     fn verifier(&self, provider: &CryptoProvider) -> Result<Arc<dyn ServerCertVerifier>, TlsError> {
-        let named = roots::named(self)?;
+        let configured = roots::load_configured(self)?;
         let algorithms = provider.signature_verification_algorithms;
         if !self.verify {
             return Ok(Arc::new(Unverified { algorithms }));
         }
-        if named.is_empty() && self.system.trusted().is_empty() {
-            return Err(TlsError::NoRoots { places: self.system.places() });
+        if configured.is_empty() && self.system.trusted().is_empty() {
+            return Err(TlsError::NoRoots { searched_paths: self.system.searched_paths() });
         }
         Ok(Arc::new(Verifier {
-            named,
+            configured,
             system: self.system.clone(),
             check_name: self.check_hostname,
             rules: Rules { partial_chain: self.partial_chain, strict: self.strict },
@@ -88,38 +90,38 @@ impl TlsSettings {
         }))
     }
 
-    fn own_certificate(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, TlsError> {
+    fn load_client_certificate(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, TlsError> {
         let Some(cert_file) = &self.cert_file else {
             return match &self.key_file {
-                Some(file) => Err(TlsError::KeyWithoutCertificate { place: at("client key file", file) }),
+                Some(file) => Err(TlsError::KeyWithoutCertificate { origin: describe_file("client key file", file) }),
                 None => Ok(None),
             };
         };
-        let place = at("client certificate file", cert_file);
-        let chain = pem_certificates(&read(cert_file, &place)?, &place)?;
-        let key = private_key(self.key_file.as_ref().unwrap_or(cert_file))?;
-        let (Ok(key), Some(leaf)) = (provider.key_provider.load_private_key(key), Certificate::read(&chain[0])) else {
-            return Err(TlsError::Unsupported { place });
+        let origin = describe_file("client certificate file", cert_file);
+        let chain = parse_pem(&read_file(cert_file, &origin)?, &origin)?;
+        let key = load_private_key(self.key_file.as_ref().unwrap_or(cert_file))?;
+        let (Ok(key), Some(leaf)) = (provider.key_provider.load_private_key(key), Certificate::parse(&chain[0])) else {
+            return Err(TlsError::Unsupported { origin });
         };
         // Compare the keys here, because rustls's check rejects X.509 version 1 client certificates, which servers
         // accept.
         if key.public_key().is_some_and(|key| leaf.subject_public_key_info().to_der().as_deref() != Ok(key.as_ref())) {
-            return Err(TlsError::KeyMismatch { place });
+            return Err(TlsError::KeyMismatch { origin });
         }
         Ok(Some(CertifiedKey::new(chain, key)))
     }
 }
 
-fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+fn load_private_key(file: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     // PKCS#8 has this word in the header (`BEGIN ENCRYPTED PRIVATE KEY`). Older formats have it on a separate line.
     const ENCRYPTED: &[u8] = b"ENCRYPTED";
-    let place = at("client key file", file);
-    let pem = read(file, &place)?;
+    let origin = describe_file("client key file", file);
+    let pem = read_file(file, &origin)?;
     PrivateKeyDer::from_pem_slice(&pem).map_err(|_| {
         if pem.windows(ENCRYPTED.len()).any(|window| window == ENCRYPTED) {
-            TlsError::EncryptedKey { place }
+            TlsError::EncryptedKey { origin }
         } else {
-            TlsError::NoKey { place }
+            TlsError::NoKey { origin }
         }
     })
 }

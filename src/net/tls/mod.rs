@@ -53,14 +53,13 @@ where
     let name = ServerName::try_from(server_name.to_owned())
         .map_err(|_| invalid(format!("TLS server name {server_name:?}: expected a DNS name or an IP address")))?;
     let no_certificate = Arc::default();
-    let config = tls.config(Arc::clone(&no_certificate)).map_err(|error| match error {
+    let config = tls.client_config(Arc::clone(&no_certificate)).map_err(|error| match error {
         TlsError::Unsupported { .. } => io::Error::new(io::ErrorKind::Unsupported, error),
         _ => invalid(error.to_string()),
     })?;
-    TlsConnector::from(config)
-        .connect(name, stream)
-        .await
-        .map_err(|error| explained(&error, no_certificate.is_missed.load(Ordering::Relaxed)).unwrap_or(error))
+    TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
+        classify_handshake_error(&error, no_certificate.was_requested.load(Ordering::Relaxed)).unwrap_or(error)
+    })
 }
 
 impl ByteStream for TlsStream<Stream> {
@@ -89,8 +88,8 @@ impl HandshakeError {
 
 /// Converts a handshake error into a more useful one, or returns `None` to keep the original. Formats the custom
 /// verifier's reasons, and distinguishes what rustls does not support from what rustls rejects.
-fn explained(error: &io::Error, lacks_certificate: bool) -> Option<io::Error> {
-    let rejected = |why| io::Error::new(error.kind(), HandshakeError::Rejected(why));
+fn classify_handshake_error(error: &io::Error, lacks_certificate: bool) -> Option<io::Error> {
+    let rejected = |reason| io::Error::new(error.kind(), HandshakeError::Rejected(reason));
     let unsupported = || format!("rustls does not support the server certificate's format or algorithm ({error})");
     match error.get_ref()?.downcast_ref::<Error>()? {
         // TLS 1.2 has no dedicated alert for a missing client certificate.
@@ -100,7 +99,7 @@ fn explained(error: &io::Error, lacks_certificate: bool) -> Option<io::Error> {
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
             Some(io::Error::new(io::ErrorKind::Unsupported, HandshakeError::Alert(unsupported())))
         }
-        Error::Other(refusal) => Some(rejected(format!("invalid peer certificate: {refusal}"))),
+        Error::Other(reason) => Some(rejected(format!("invalid peer certificate: {reason}"))),
         Error::InvalidCertificate(
             CertificateError::BadEncoding
             | CertificateError::Other(_)

@@ -18,96 +18,99 @@ use crate::os;
 #[derive(Debug)]
 pub(super) struct Trusted {
     pub(super) certificate: CertificateDer<'static>,
-    pub(super) place: Arc<str>,
+    pub(super) origin: Arc<str>,
 }
 
 /// Describes a file for an error message. The path is shown only if the file or its parent directory exists, because
 /// the caller may have passed a private key instead of a path.
-pub(super) fn at(what: &str, path: &Path) -> String {
+pub(super) fn describe_file(role: &str, path: &Path) -> String {
     let is_real = path.exists() || path.parent().is_some_and(Path::exists);
     if is_real {
-        format!("{what} {}", path.display())
+        format!("{role} {}", path.display())
     } else {
-        format!("{what} (expected a path; the value is not shown)")
+        format!("{role} (expected a path; the value is not shown)")
     }
 }
 
 /// Reads a file, stripping any UTF-8 byte order mark.
-pub(super) fn read(file: &Path, place: &str) -> Result<Vec<u8>, TlsError> {
-    let content = fs::read(file).map_err(|source| TlsError::Unreadable { place: place.to_owned(), source })?;
+pub(super) fn read_file(file: &Path, origin: &str) -> Result<Vec<u8>, TlsError> {
+    let content = fs::read_file(file).map_err(|source| TlsError::Unreadable { origin: origin.to_owned(), source })?;
     Ok(content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&content).to_vec())
 }
 
 /// Loads the CA certificates specified in the settings. A malformed certificate in `ca_file` or `ca_data` is an error.
-pub(super) fn named(settings: &TlsSettings) -> Result<Vec<Trusted>, TlsError> {
-    let mut named = Vec::new();
+pub(super) fn load_configured(settings: &TlsSettings) -> Result<Vec<Trusted>, TlsError> {
+    let mut configured = Vec::new();
     if let Some(file) = &settings.ca_file {
-        let place = at("CA file", file);
-        named.extend(well_formed(pem_certificates(&read(file, &place)?, &place)?, &place)?);
+        let origin = describe_file("CA file", file);
+        configured.extend(require_well_formed(parse_pem(&read_file(file, &origin)?, &origin)?, &origin)?);
     }
     if let Some(directory) = &settings.ca_path {
-        named.extend(placed(hashed(directory).unwrap_or_default(), &at("CA directory", directory).into()));
+        configured.extend(with_origin(
+            load_hashed_directory(directory).unwrap_or_default(),
+            &describe_file("CA directory", directory).into(),
+        ));
     }
     if let Some(data) = &settings.ca_data {
-        named.extend(well_formed(data_certificates(data)?, "CA data")?);
+        configured.extend(require_well_formed(parse_ca_data(data)?, "CA data")?);
     }
-    Ok(named)
+    Ok(configured)
 }
 
-fn well_formed(certificates: Vec<CertificateDer<'static>>, place: &str) -> Result<Vec<Trusted>, TlsError> {
-    if certificates.iter().any(|certificate| Certificate::read(certificate).is_none()) {
-        return Err(TlsError::Unsupported { place: place.to_owned() });
+fn require_well_formed(certificates: Vec<CertificateDer<'static>>, origin: &str) -> Result<Vec<Trusted>, TlsError> {
+    if certificates.iter().any(|certificate| Certificate::parse(certificate).is_none()) {
+        return Err(TlsError::Unsupported { origin: origin.to_owned() });
     }
-    Ok(placed(certificates, &place.into()).collect())
+    Ok(with_origin(certificates, &origin.into()).collect())
 }
 
-fn placed(certificates: Vec<CertificateDer<'static>>, place: &Arc<str>) -> impl Iterator<Item = Trusted> {
-    certificates.into_iter().map(|certificate| Trusted { certificate, place: Arc::clone(place) })
+fn with_origin(certificates: Vec<CertificateDer<'static>>, origin: &Arc<str>) -> impl Iterator<Item = Trusted> {
+    certificates.into_iter().map(|certificate| Trusted { certificate, origin: Arc::clone(origin) })
 }
 
 /// Loads the certificates that OpenSSL would find in a directory. Like OpenSSL, reads only files named after a subject
 /// hash and a sequence number, and ignores any content that is not a certificate.
-fn hashed(directory: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+fn load_hashed_directory(directory: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let mut certificates = Vec::new();
     for entry in fs::read_dir(directory)?.flatten() {
         let file = entry.path();
         // `is_file` follows the symlinks created by `openssl rehash`, and excludes pipes, which would block.
-        if entry.file_name().to_str().is_some_and(is_hash) && file.is_file() {
-            certificates.extend(CertificateDer::pem_slice_iter(&fs::read(file).unwrap_or_default()).flatten());
+        if entry.file_name().to_str().is_some_and(is_hashed_name) && file.is_file() {
+            certificates.extend(CertificateDer::pem_slice_iter(&fs::read_file(file).unwrap_or_default()).flatten());
         }
     }
     Ok(certificates)
 }
 
 /// Returns whether `name` is an OpenSSL hashed file name, such as `9d66eef0.0`.
-fn is_hash(name: &str) -> bool {
+fn is_hashed_name(name: &str) -> bool {
     name.split_once('.').is_some_and(|(hash, number)| {
         let digits = |text: &str| !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit());
         hash.len() == 8 && hash.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) && digits(number)
     })
 }
 
-pub(super) fn pem_certificates(pem: &[u8], place: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(super) fn parse_pem(pem: &[u8], origin: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
         _ if String::from_utf8_lossy(pem).contains("BEGIN TRUSTED") => {
-            Err(TlsError::Unsupported { place: place.to_owned() })
+            Err(TlsError::Unsupported { origin: origin.to_owned() })
         }
-        _ => Err(TlsError::NoCertificate { place: place.to_owned(), expected: "well-formed PEM certificates" }),
+        _ => Err(TlsError::NoCertificate { origin: origin.to_owned(), expected: "well-formed PEM certificates" }),
     }
 }
 
 /// Parses `ssl_ca_data`. Python treats text as PEM and bytes as DER. Here the PEM header tells them apart, since DER
 /// certificates do not contain one.
-fn data_certificates(data: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+fn parse_ca_data(data: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     const PEM: &[u8] = b"-----BEGIN ";
     if data.windows(PEM.len()).any(|window| window == PEM) {
-        return pem_certificates(data, "CA data");
+        return parse_pem(data, "CA data");
     }
     split_der(data)
         .filter(|certificates| !certificates.is_empty())
-        .ok_or(TlsError::NoCertificate { place: "CA data".to_owned(), expected: "PEM or DER certificates" })
+        .ok_or(TlsError::NoCertificate { origin: "CA data".to_owned(), expected: "PEM or DER certificates" })
 }
 
 fn split_der(data: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
@@ -120,7 +123,7 @@ fn split_der(data: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
 }
 
 /// The cached system trust store, and the state of its files when they were read. Loading the store takes milliseconds.
-struct Cached {
+struct CachedStore {
     store: SystemStore,
     stamps: Vec<FileStamp>,
     trusted: Arc<[Trusted]>,
@@ -129,13 +132,14 @@ struct Cached {
 /// The inode, size and modification time of a file or directory, used to detect changes.
 type FileStamp = Option<(u64, u64, SystemTime)>;
 
-static CACHED: Mutex<Option<Cached>> = Mutex::new(None);
+static CACHED_STORE: Mutex<Option<CachedStore>> = Mutex::new(None);
 
 impl SystemStore {
     /// Formats the store's paths as a suffix for an error message. Returns an empty string if there are none.
-    pub(super) fn places(&self) -> String {
-        let places: Vec<_> = self.file.iter().chain(&self.directories).map(|path| path.display().to_string()).collect();
-        if places.is_empty() { String::new() } else { format!(" (searched {})", places.join(", ")) }
+    pub(super) fn searched_paths(&self) -> String {
+        let searched_paths: Vec<_> =
+            self.file.iter().chain(&self.directories).map(|path| path.display().to_string()).collect();
+        if searched_paths.is_empty() { String::new() } else { format!(" (searched {})", searched_paths.join(", ")) }
     }
 
     /// Returns the certificates that the system trusts, skipping any that cannot be read.
@@ -144,27 +148,27 @@ impl SystemStore {
     /// holding the mutex may not exist in a forked child. Such a child reloads the store on every call.
     pub(super) fn trusted(&self) -> Arc<[Trusted]> {
         let stamps: Vec<FileStamp> = self.file.iter().chain(&self.directories).map(|path| file_stamp(path)).collect();
-        let Ok(mut cached) = CACHED.try_lock() else { return self.load() };
+        let Ok(mut cached) = CACHED_STORE.try_lock() else { return self.load() };
         if let Some(cached) = cached.as_ref().filter(|cached| cached.store == *self && cached.stamps == stamps) {
             return Arc::clone(&cached.trusted);
         }
         let trusted = self.load();
-        *cached = Some(Cached { store: self.clone(), stamps, trusted: Arc::clone(&trusted) });
+        *cached = Some(CachedStore { store: self.clone(), stamps, trusted: Arc::clone(&trusted) });
         trusted
     }
 
     fn load(&self) -> Arc<[Trusted]> {
         let mut certificates: Vec<_> = self.certificates.iter().cloned().map(CertificateDer::from).collect();
         if let Some(file) = &self.file {
-            let pem = fs::read(file).unwrap_or_default();
+            let pem = fs::read_file(file).unwrap_or_default();
             certificates.extend(CertificateDer::pem_slice_iter(&pem).flatten());
         }
         for directory in &self.directories {
-            certificates.extend(hashed(directory).unwrap_or_default());
+            certificates.extend(load_hashed_directory(directory).unwrap_or_default());
         }
         certificates.sort_unstable_by(|one, other| one.as_ref().cmp(other.as_ref()));
         certificates.dedup();
-        placed(certificates, &"the system trust store".into()).collect()
+        with_origin(certificates, &"the system trust store".into()).collect()
     }
 }
 
@@ -180,10 +184,10 @@ mod tests {
     #[test]
     fn recognizes_openssl_hashed_names() {
         for name in ["9d66eef0.0", "00000000.12"] {
-            assert!(is_hash(name), "{name}");
+            assert!(is_hashed_name(name), "{name}");
         }
         for name in ["9d66eef0.r0", "9d66eef0", "9d66eef0.", "9D66EEF0.0", "9d66eef.0", "ca.pem", "9d66eef0.0.bak"] {
-            assert!(!is_hash(name), "{name}");
+            assert!(!is_hashed_name(name), "{name}");
         }
     }
 }

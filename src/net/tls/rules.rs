@@ -19,30 +19,30 @@ pub(super) struct Rules {
 impl Rules {
     /// Checks a server certificate that is trusted directly. The certificate may also be a CA certificate, as most
     /// self-signed ones are.
-    pub(super) fn accept_trusted(self, leaf: &Certificate, now: UnixTime) -> Result<(), &'static str> {
-        is_valid_at(leaf, now)?;
-        if self.strict && leaf.is_old_ca() {
+    pub(super) fn check_trusted_leaf(self, leaf: &Certificate, now: UnixTime) -> Result<(), &'static str> {
+        check_validity_period(leaf, now)?;
+        if self.strict && leaf.is_legacy_ca() {
             return Err("strict: the certificate can sign certificates but has no basicConstraints");
         }
-        if !leaf.serves() {
+        if !leaf.allows_server_auth() {
             return Err("the certificate's extended key usage does not allow TLS server authentication");
         }
-        is_server(leaf)
+        check_server_usage(leaf)
     }
 
     /// Checks that the trusted certificate `root` can serve as a trust anchor.
-    pub(super) fn accept_root(self, root: &Certificate, now: UnixTime) -> Result<(), &'static str> {
+    pub(super) fn check_root(self, root: &Certificate, now: UnixTime) -> Result<(), &'static str> {
         if !self.partial_chain && !root.is_self_signed() {
             return Err("the certificate is an intermediate whose root CA is missing");
         }
-        is_valid_at(root, now)?;
+        check_validity_period(root, now)?;
         if !root.allows(KeyCertSign) {
             return Err("the certificate's key usage does not allow certificate signing");
         }
-        if !(root.is_ca() || root.is_old_ca() && !self.strict) {
+        if !(root.is_ca() || root.is_legacy_ca() && !self.strict) {
             return Err("not a CA certificate (basicConstraints lacks CA:TRUE)");
         }
-        if !root.serves() {
+        if !root.allows_server_auth() {
             return Err("the certificate's extended key usage does not allow TLS server authentication");
         }
         if root.has_unknown_critical() {
@@ -52,34 +52,34 @@ impl Rules {
     }
 
     /// Applies the remaining checks to a chain from `leaf` to `root` that webpki has already verified.
-    pub(super) fn accept_chain(
+    pub(super) fn check_chain(
         self,
         leaf: &Certificate,
         path: &VerifiedPath<'_>,
         root: Option<&Certificate>,
     ) -> Result<(), &'static str> {
-        let between: Vec<_> = path.intermediate_certificates().map(webpki::Cert::der).collect();
-        let between: Option<Vec<_>> = between.iter().map(|der| Certificate::read(der)).collect();
-        let (Some(between), Some(root)) = (between, root) else {
+        let intermediates: Vec<_> = path.intermediate_certificates().map(webpki::Cert::der).collect();
+        let intermediates: Option<Vec<_>> = intermediates.iter().map(|der| Certificate::parse(der)).collect();
+        let (Some(intermediates), Some(root)) = (intermediates, root) else {
             return Err("a CA certificate in the chain is malformed");
         };
-        is_server(leaf)?;
-        if between.iter().any(|each| !each.allows(KeyCertSign)) {
+        check_server_usage(leaf)?;
+        if intermediates.iter().any(|each| !each.allows(KeyCertSign)) {
             return Err("an intermediate CA's key usage does not allow certificate signing");
         }
-        if root.path_length().is_some_and(|longest| between.len() > longest) {
+        if root.path_length().is_some_and(|longest| intermediates.len() > longest) {
             return Err("the chain exceeds the root CA's path length constraint");
         }
         if self.strict {
-            std::iter::once(leaf).chain(&between).try_for_each(conforms)?;
-            conforms(root)?;
-            return std::iter::once(leaf).chain(&between).try_for_each(names_its_issuers_key);
+            std::iter::once(leaf).chain(&intermediates).try_for_each(check_strict)?;
+            check_strict(root)?;
+            return std::iter::once(leaf).chain(&intermediates).try_for_each(check_authority_key_id);
         }
         Ok(())
     }
 }
 
-fn is_valid_at(certificate: &Certificate, now: UnixTime) -> Result<(), &'static str> {
+fn check_validity_period(certificate: &Certificate, now: UnixTime) -> Result<(), &'static str> {
     let now = now.as_secs();
     let validity = certificate.validity();
     if now < validity.not_before.to_unix_duration().as_secs() {
@@ -89,18 +89,18 @@ fn is_valid_at(certificate: &Certificate, now: UnixTime) -> Result<(), &'static 
 }
 
 /// Checks OpenSSL's requirements for a TLS server certificate, other than the extended key usage.
-fn is_server(leaf: &Certificate) -> Result<(), &'static str> {
+fn check_server_usage(leaf: &Certificate) -> Result<(), &'static str> {
     let is_allowed = [DigitalSignature, KeyEncipherment, KeyAgreement].into_iter().any(|usage| leaf.allows(usage));
-    if !is_allowed || !leaf.serves_netscape() {
+    if !is_allowed || !leaf.allows_netscape_server() {
         return Err("the certificate's key usage does not allow use by a TLS server");
     }
     if leaf.has_unknown_critical() { Err("the certificate has an unknown critical extension") } else { Ok(()) }
 }
 
 /// Applies the RFC 5280 checks that OpenSSL performs only in strict mode. Source: OpenSSL's `check_extensions`.
-fn conforms(certificate: &Certificate) -> Result<(), &'static str> {
-    let may = |usage| certificate.key_usage.is_some() && certificate.allows(usage);
-    let signs = may(KeyCertSign);
+fn check_strict(certificate: &Certificate) -> Result<(), &'static str> {
+    let explicitly_allows = |usage| certificate.key_usage.is_some() && certificate.allows(usage);
+    let signs_certificates = explicitly_allows(KeyCertSign);
     if certificate.is_ca() {
         if certificate.key_usage.is_none() {
             return Err("strict: a CA certificate in the chain has no keyUsage; recreate the CA with \
@@ -113,22 +113,22 @@ fn conforms(certificate: &Certificate) -> Result<(), &'static str> {
         if certificate.key_id.is_none() {
             return Err("strict: a CA certificate in the chain has no subjectKeyIdentifier");
         }
-    } else if signs {
+    } else if signs_certificates {
         return Err("strict: a non-CA certificate has keyCertSign in its keyUsage");
     }
-    if certificate.path_length().is_some() && !(certificate.is_ca() && signs) {
+    if certificate.path_length().is_some() && !(certificate.is_ca() && signs_certificates) {
         return Err("strict: a path length constraint requires CA:TRUE and keyCertSign");
     }
     let names = certificate.alternative_names();
-    let unnamed = certificate.subject().is_empty();
-    let needs_subject = certificate.is_ca() || may(CRLSign) || names.is_none();
-    if certificate.issuer().is_empty() || unnamed && needs_subject {
+    let has_empty_subject = certificate.subject().is_empty();
+    let needs_subject = certificate.is_ca() || explicitly_allows(CRLSign) || names.is_none();
+    if certificate.issuer().is_empty() || has_empty_subject && needs_subject {
         return Err("strict: a certificate in the chain has an empty subject or issuer");
     }
-    if names.is_some_and(|(names, critical)| names.is_empty() || unnamed && !critical) {
+    if names.is_some_and(|(names, critical)| names.is_empty() || has_empty_subject && !critical) {
         return Err("strict: subjectAltName is empty, or is not critical although the subject is empty");
     }
-    if !certificate.has_one_algorithm() {
+    if !certificate.has_matching_algorithms() {
         return Err("strict: a certificate in the chain has mismatched signature algorithms");
     }
     if certificate.version() != Version::V3 && certificate.extensions().is_some_and(|all| !all.is_empty()) {
@@ -137,7 +137,7 @@ fn conforms(certificate: &Certificate) -> Result<(), &'static str> {
     Ok(())
 }
 
-fn names_its_issuers_key(certificate: &Certificate) -> Result<(), &'static str> {
+fn check_authority_key_id(certificate: &Certificate) -> Result<(), &'static str> {
     let is_named = certificate.authority.key_identifier.is_some();
     if is_named { Ok(()) } else { Err("strict: a certificate in the chain has no authorityKeyIdentifier") }
 }

@@ -59,56 +59,56 @@ pub struct SystemStore {
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file or directory cannot be read.
-    #[error("{place}: cannot be read: {source}")]
+    #[error("{origin}: cannot be read: {source}")]
     Unreadable {
         /// The file's role and path.
-        place: String,
+        origin: String,
         /// The underlying I/O error.
         source: io::Error,
     },
     /// A file or setting contains no certificates, or malformed ones.
-    #[error("{place}: expected {expected}")]
+    #[error("{origin}: expected {expected}")]
     NoCertificate {
         /// The file's role and path, or the name of the setting.
-        place: String,
+        origin: String,
         /// A description of the expected format.
         expected: &'static str,
     },
     /// rustls does not support the format or algorithm of a certificate or key.
-    #[error("{place}: rustls does not support this format or algorithm")]
+    #[error("{origin}: rustls does not support this format or algorithm")]
     Unsupported {
         /// The file's role and path, or the name of the setting.
-        place: String,
+        origin: String,
     },
     /// The client key does not match the client certificate.
-    #[error("{place}: the certificate does not match the client key")]
+    #[error("{origin}: the certificate does not match the client key")]
     KeyMismatch {
         /// The certificate file's role and path.
-        place: String,
+        origin: String,
     },
     /// No private key was found.
-    #[error("{place}: expected an unencrypted PEM private key (PKCS#8, PKCS#1 or SEC1)")]
+    #[error("{origin}: expected an unencrypted PEM private key (PKCS#8, PKCS#1 or SEC1)")]
     NoKey {
         /// The key file's role and path.
-        place: String,
+        origin: String,
     },
     /// The private key is password-protected.
-    #[error("{place}: the private key is encrypted; only unencrypted keys are supported")]
+    #[error("{origin}: the private key is encrypted; only unencrypted keys are supported")]
     EncryptedKey {
         /// The key file's role and path.
-        place: String,
+        origin: String,
     },
     /// A client key is configured without a client certificate.
-    #[error("{place}: expected a client certificate to go with this key; set ssl_certfile")]
+    #[error("{origin}: expected a client certificate to go with this key; set ssl_certfile")]
     KeyWithoutCertificate {
         /// The key file's role and path.
-        place: String,
+        origin: String,
     },
     /// Neither the system trust store nor the settings provide any CA certificates.
-    #[error("no CA certificates found in the TLS settings or the system trust store{places}")]
+    #[error("no CA certificates found in the TLS settings or the system trust store{searched_paths}")]
     NoRoots {
         /// The paths that were searched for the system trust store, formatted as a message suffix.
-        places: String,
+        searched_paths: String,
     },
     /// The crypto provider does not support the requested configuration.
     #[error("TLS setup failed: {0}")]

@@ -342,7 +342,7 @@ fn minimum_version_is_enforced() {
     }
 }
 
-fn server_asking_for_certificates(ca: &Ca) -> ServerConfig {
+fn server_requiring_certificates(ca: &Ca) -> ServerConfig {
     let provider = Arc::new(ring::default_provider());
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().clone()).unwrap();
@@ -368,7 +368,7 @@ fn client_certificate_is_presented() {
         [(None, None, false), (Some(apart), Some(key_file), true), (Some(together), None, true)]
     {
         let settings = TlsSettings { cert_file, key_file, ..trusting(&ca) };
-        let (_, served) = handshake(&settings, "redis.test", server_asking_for_certificates(&ca));
+        let (_, served) = handshake(&settings, "redis.test", server_requiring_certificates(&ca));
         assert_eq!(served.is_ok(), accepted, "{settings:?}: {served:?}");
     }
 }
@@ -377,13 +377,13 @@ fn client_certificate_is_presented() {
 fn missing_file_is_reported() {
     let path = Some(PathBuf::from("/nowhere.pem"));
     let none = || TlsSettings { verify: false, ..TlsSettings::default() };
-    for (settings, place) in [
+    for (settings, origin) in [
         (TlsSettings { ca_file: path.clone(), ..none() }, "CA file /nowhere.pem: cannot be read"),
         (TlsSettings { cert_file: path.clone(), ..none() }, "client certificate file /nowhere.pem: cannot"),
         (TlsSettings { key_file: path, ..none() }, "client key file /nowhere.pem: expected a client"),
     ] {
         let error = failure(&settings);
-        assert!(error.starts_with(place), "{error}");
+        assert!(error.starts_with(origin), "{error}");
     }
 }
 

@@ -19,7 +19,7 @@ use super::settings::SystemStore;
 #[derive(Debug)]
 pub(super) struct Verifier {
     /// The CA certificates specified in the settings.
-    pub(super) named: Vec<Trusted>,
+    pub(super) configured: Vec<Trusted>,
     pub(super) system: SystemStore,
     pub(super) check_name: bool,
     pub(super) rules: Rules,
@@ -38,7 +38,7 @@ pub(super) struct Unverified {
 
 /// Returns the signature schemes to advertise: those that the crypto provider can verify, plus P-521. A server with a
 /// P-521 key would not send its certificate otherwise.
-fn offered(algorithms: &WebPkiSupportedAlgorithms) -> Vec<SignatureScheme> {
+fn advertised_schemes(algorithms: &WebPkiSupportedAlgorithms) -> Vec<SignatureScheme> {
     [algorithms.supported_schemes(), vec![SignatureScheme::ECDSA_NISTP521_SHA512]].concat()
 }
 
@@ -46,15 +46,15 @@ impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
-        sent: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let chain = Chain { leaf, sent, name, now, rules: self.rules, algorithms: self.algorithms };
+        let chain = Chain { leaf, intermediates, name, now, rules: self.rules, algorithms: self.algorithms };
         // Consult the system trust store only if the CAs from the settings do not verify the chain.
-        if self.named.is_empty() || chain.check_trust(&self.named, &[]).is_err() {
-            chain.check_trust(&self.named, &self.system.trusted())?;
+        if self.configured.is_empty() || chain.check_trust(&self.configured, &[]).is_err() {
+            chain.check_trust(&self.configured, &self.system.trusted())?;
         }
         if self.check_name {
             chain.check_name()?;
@@ -81,7 +81,7 @@ impl ServerCertVerifier for Verifier {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        offered(&self.algorithms)
+        advertised_schemes(&self.algorithms)
     }
 }
 
@@ -116,6 +116,6 @@ impl ServerCertVerifier for Unverified {
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        offered(&self.algorithms)
+        advertised_schemes(&self.algorithms)
     }
 }
