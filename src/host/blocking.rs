@@ -66,17 +66,24 @@ where
     let mut result = session.start(|context| operation(context, cancelled.fuse()));
     loop {
         session.turn();
-        match (result.try_recv(), interruption.take()) {
-            (Ok(value), None) => return Completion::Finished(value),
-            (Ok(value), Some(error)) => return Completion::Interrupted(value, error),
-            (Err(TryRecvError::Empty), error) => interruption = error,
-            (Err(TryRecvError::Closed), _) => unreachable!("a started operation always sends a result"),
+        match result.try_recv() {
+            Ok(value) => {
+                return match interruption {
+                    None => Completion::Finished(value),
+                    Some(error) => Completion::Interrupted(value, error),
+                };
+            }
+            Err(TryRecvError::Empty) => {}
+            Err(TryRecvError::Closed) => unreachable!("a started operation always sends a result"),
         }
+
         if let Err(error) = wait_once(session, &mut wait) {
             if getpid() != pid {
                 return Completion::Abandoned(error);
             }
             interruption = Some(error);
+            // Cancel the operation, but keep driving it so that it can clean up. Ending the deferrals lets commands to
+            // unresponsive masters time out, instead of delaying the interrupted caller.
             session.handle().deferrals().clear();
             if let Some(cancel) = cancel.take() {
                 _ = cancel.send(());
@@ -112,8 +119,8 @@ pub fn wait_once<E>(
 /// Wraps `wait` in a wait function for [`run`] that also checks for signals.
 ///
 /// `wait` returns whether a source became ready. A signal that arrives just before a wait does not interrupt that wait,
-/// so `check_signals` is called to check for signals whenever a wait turns out to be long, and periodically between short waits.
-/// `long_wait` caps the duration of a long wait.
+/// so each wait starts short. If nothing becomes ready, `check_signals` is called and the next wait may last up to
+/// `long_wait`. While sources keep becoming ready, `check_signals` is called once per `SHORT_WAIT`.
 pub fn with_signal_checks<E>(
     long_wait: Duration,
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<bool, E>,
@@ -122,12 +129,14 @@ pub fn with_signal_checks<E>(
     let mut checked_at = BootClock.now();
     let mut is_long_wait = false;
     move |sources, timeout| {
-        let ready = wait(sources, timeout.min(if is_long_wait { long_wait } else { SHORT_WAIT }))?;
+        let limit = if is_long_wait { long_wait } else { SHORT_WAIT };
+        let is_ready = wait(sources, timeout.min(limit))?;
         // Return before the long wait, so that the caller checks for a result. A parked thread that is woken just as a
         // short wait times out cannot distinguish the wake-up from the timeout.
-        is_long_wait = !ready;
+        is_long_wait = !is_ready;
+
         let now = BootClock.now();
-        if ready && now.since(checked_at) < SHORT_WAIT {
+        if is_ready && now.since(checked_at) < SHORT_WAIT {
             return Ok(());
         }
         checked_at = now;
@@ -146,7 +155,8 @@ pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
     if !timeout.is_zero() {
         thread::park_timeout(timeout);
     }
-    Ok(BootClock.now() < deadline)
+    let was_woken = BootClock.now() < deadline;
+    Ok(was_woken)
 }
 
 /// Returns a function that any other thread can call to wake the current thread from [`poll`].
@@ -156,7 +166,10 @@ pub fn poll(sources: &[Arc<Source>], timeout: Duration) -> Result<bool, Errno> {
 #[must_use]
 pub fn host_waker() -> Option<HostWaker> {
     let thread = thread::current();
-    (!os::receives_signals()).then(|| Arc::new(move || thread.unpark()) as HostWaker)
+    if os::receives_signals() {
+        return None;
+    }
+    Some(Arc::new(move || thread.unpark()))
 }
 
 /// Waits like [`poll`], but never parks the thread. Calls `after_wait` after the wait, before marking the sources as ready.
@@ -165,15 +178,16 @@ pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, after_wait: 
         sources.iter().map(|source| PollFd::new(source.socket(), interest(source))).collect();
     let timeout =
         Timespec { tv_sec: timeout.as_secs().cast_signed(), tv_nsec: timeout.subsec_nanos().cast_signed().into() };
-    let ready = sync::poll(&mut fds, Some(&timeout));
+    let result = sync::poll(&mut fds, Some(&timeout));
     after_wait();
-    let ready = ready? > 0;
+    let ready_count = result?;
+
     let broken = PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL;
     for (source, fd) in sources.iter().zip(&fds) {
         let events = fd.revents();
         source.ready(events.intersects(PollFlags::IN | broken), events.intersects(PollFlags::OUT | broken));
     }
-    Ok(ready)
+    Ok(ready_count > 0)
 }
 
 /// Returns the `poll` events that tasks are waiting for on `source`.
@@ -207,7 +221,8 @@ mod tests {
     fn last_interruption_is_returned() {
         let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
         let (send, receiver) = oneshot::channel();
-        let (mut send, mut reasons) = (Some(send), vec!["last", "first"]);
+        let mut send = Some(send);
+        let mut reasons = vec!["last", "first"];
         let wait = |_: &[Arc<Source>], _| {
             let reason = reasons.pop().map_or(Ok(()), Err);
             if reason.is_ok() {

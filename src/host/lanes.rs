@@ -5,8 +5,13 @@
 //!
 //! Only the main thread and greenlets wait on a dedicated descriptor. Signals must be able to interrupt the main
 //! thread, and gevent and eventlet switch greenlets inside their `select` modules.
+//!
+//! Every blocking entry point takes the same three callbacks:
+//!
+//! - `operation` creates the future to run. It is `Clone`, because a lane that turns out to be unavailable consumes it.
+//! - `wait` blocks the calling thread, as described in [`blocking::run`].
+//! - `host_waker` returns the function that the driver calls to interrupt `wait`, or `None` to use a descriptor.
 
-use std::iter;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,9 +34,6 @@ const MAX_SUBMISSIONS: usize = 2;
 
 impl ProcessPool {
     /// Runs a lock-waiting `operation` on the driver thread, or on the calling thread if the driver is unavailable.
-    ///
-    /// `host_waker` returns the function that another thread calls to interrupt `wait`. If `host_waker` returns `None`,
-    /// a descriptor is used instead.
     pub fn wait_for_lock<T, E, F>(
         self: &Arc<Self>,
         host_waker: fn() -> Option<HostWaker>,
@@ -42,8 +44,10 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait)
-            .unwrap_or_else(|| self.run_ignoring_limits(None, Duration::ZERO, operation, wait))
+        if let Some(completion) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait) {
+            return completion;
+        }
+        self.run_ignoring_limits(None, Duration::ZERO, operation, wait)
     }
 
     /// Runs an `operation` that releases a lock.
@@ -70,8 +74,13 @@ impl ProcessPool {
         self.run_operation(Some(&lock_state.key), reply_timeout, host_waker, operation, wait)
     }
 
-    /// Runs an operation on the calling thread, like `ProcessPool::run_within_limits`. Falls back to the driver if active threads
-    /// already use too many descriptors or connections.
+    /// Runs an operation that does not wait for a lock, such as one attempt to acquire it.
+    ///
+    /// The operation normally runs on the calling thread. It falls back to the driver if active threads already use too
+    /// many descriptors or connections, and exceeds those limits only if the driver is unavailable too.
+    ///
+    /// `key` is the lock value that the operation is about, if any. With `reply_timeout`, it selects the session: see
+    /// `ProcessPool::check_out_idle`.
     pub fn run_operation<T, E, F>(
         self: &Arc<Self>,
         key: Option<&[u8]>,
@@ -84,9 +93,13 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        self.run_within_limits(key, reply_timeout, operation.clone(), &mut wait)
-            .or_else(|| self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait))
-            .unwrap_or_else(|| self.run_ignoring_limits(key, reply_timeout, operation, wait))
+        if let Some(completion) = self.run_within_limits(key, reply_timeout, operation.clone(), &mut wait) {
+            return completion;
+        }
+        if let Some(completion) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait) {
+            return completion;
+        }
+        self.run_ignoring_limits(key, reply_timeout, operation, wait)
     }
 
     /// Runs an operation over the driver's connections, on behalf of a session that has none.
@@ -103,6 +116,7 @@ impl ProcessPool {
         async move { submitted?.result(cancel).await }.boxed()
     }
 
+    /// Submits an operation to the driver. Returns `None` if the driver thread cannot be started.
     fn submit<T, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
@@ -112,8 +126,10 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let ((done, result), (cancel, cancelled)) = (oneshot::channel(), oneshot::channel());
-        let operation = |context, cancel| operation(context, cancel).map(|value| _ = done.send(value)).boxed();
+        let (result_sender, result) = oneshot::channel();
+        let (cancel, cancelled) = oneshot::channel();
+        let send_result = |value| _ = result_sender.send(value);
+        let operation = |context, cancel| operation(context, cancel).map(send_result).boxed();
         driver.run(self.clone(), Box::new(operation), cancelled).ok()?;
         Some(Submitted { result, cancel })
     }
@@ -130,10 +146,15 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        let mut tries = iter::repeat_n(operation, MAX_SUBMISSIONS);
-        tries.find_map(|operation| self.run_on_driver_once(driver, host_waker, operation, &mut wait))
+        for operation in std::iter::repeat_n(operation, MAX_SUBMISSIONS) {
+            if let Some(completion) = self.run_on_driver_once(driver, host_waker, operation, &mut wait) {
+                return Some(completion);
+            }
+        }
+        None
     }
 
+    /// Submits an operation and waits for the result. Returns `None` if the driver cannot be started or panicked.
     fn run_on_driver_once<T, E, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
@@ -148,8 +169,11 @@ impl ProcessPool {
         let submitted = self.submit(driver, operation)?;
         let mut wake_session = self.wake_session();
         wake_session.handle().enable_remote_wake(host_waker());
-        match blocking::run(&mut wake_session, self.pid, |_, interrupted| submitted.result(interrupted), wait) {
-            Completion::Finished(result) => result.map(Completion::Finished),
+
+        let await_result = |_, cancel| submitted.result(cancel);
+        match blocking::run(&mut wake_session, self.pid, await_result, wait) {
+            Completion::Finished(Some(value)) => Some(Completion::Finished(value)),
+            Completion::Finished(None) => None,
             Completion::Interrupted(Some(value), error) => Some(Completion::Interrupted(value, error)),
             Completion::Interrupted(None, error) | Completion::Abandoned(error) => Some(Completion::Abandoned(error)),
         }
@@ -167,9 +191,9 @@ impl<T> Submitted<T> {
     async fn result(self, cancel: Cancel) -> Option<T> {
         match select(self.result, cancel).await {
             Either::Left((result, _)) => result.ok(),
-            Either::Right((_, result)) => {
+            Either::Right((_, pending_result)) => {
                 _ = self.cancel.send(());
-                result.await.ok()
+                pending_result.await.ok()
             }
         }
     }
