@@ -20,38 +20,55 @@ static CACHE: PerProcess<Cache> = PerProcess::new();
 
 /// A guard that closes the pool when dropped.
 #[derive(Debug)]
-struct OpenPool(Arc<Pool>);
+struct OpenPool {
+    pool: Arc<Pool>,
+}
+
+impl OpenPool {
+    fn new(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Arc<Self> {
+        Arc::new(Self { pool: Arc::new(Pool::new(endpoints, guards)) })
+    }
+}
 
 impl Drop for OpenPool {
     fn drop(&mut self) {
-        self.0.current().close();
+        self.pool.current().close();
     }
 }
 
 /// The open pools, most recently requested first.
 #[derive(Debug, Default)]
-struct Cache(Mutex<Vec<Arc<OpenPool>>>);
+struct Cache {
+    pools: Mutex<Vec<Arc<OpenPool>>>,
+}
 
 impl Cache {
+    /// Returns the matching pool, creating it if necessary, and moves it to the front.
     fn get(&self, endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Arc<OpenPool> {
-        let mut pools = lock(&self.0);
-        let known = pools.extract_if(.., |open| open.0.matches(&endpoints, &guards)).next();
-        let open = known.unwrap_or_else(|| Arc::new(OpenPool(Arc::new(Pool::new(endpoints, guards)))));
+        let mut pools = lock(&self.pools);
+        let open = match pools.iter().position(|open| open.pool.matches(&endpoints, &guards)) {
+            Some(index) => pools.remove(index),
+            None => OpenPool::new(endpoints, guards),
+        };
         pools.insert(0, Arc::clone(&open));
         open
     }
 
     /// Closes the unused pools for which `is_evicted` returns `true`.
     fn evict(&self, mut is_evicted: impl FnMut(&Arc<Pool>) -> bool) {
+        let is_unused = |open: &Arc<OpenPool>| Arc::strong_count(open) == 1;
         let evicted: Vec<_> =
-            lock(&self.0).extract_if(.., |open| Arc::strong_count(open) == 1 && is_evicted(&open.0)).collect();
+            lock(&self.pools).extract_if(.., |open| is_unused(open) && is_evicted(&open.pool)).collect();
         drop(evicted); // outside the mutex, because this closes connections and may call into Python
     }
 
     /// Closes unused pools, keeping at most `limit` of the most recently requested ones.
     fn trim(&self, limit: usize) {
-        let mut kept = 0..limit;
-        self.evict(|_| kept.next().is_none());
+        let mut unused = 0;
+        self.evict(|_| {
+            unused += 1;
+            unused > limit
+        });
     }
 }
 
@@ -60,6 +77,7 @@ impl Cache {
 #[derive(Debug)]
 pub struct SharedPool {
     pool: Arc<Pool>,
+    /// The reference that keeps the pool open. `None` once this handle is closed.
     open: Mutex<Option<Arc<OpenPool>>>,
 }
 
@@ -73,11 +91,11 @@ impl SharedPool {
     /// Creates a private pool that bypasses the cache.
     #[must_use]
     pub fn private(endpoints: Vec<Arc<Endpoint>>, guards: Guards) -> Self {
-        Self::new(Arc::new(OpenPool(Arc::new(Pool::new(endpoints, guards)))))
+        Self::new(OpenPool::new(endpoints, guards))
     }
 
     fn new(open: Arc<OpenPool>) -> Self {
-        Self { pool: Arc::clone(&open.0), open: Mutex::new(Some(open)) }
+        Self { pool: Arc::clone(&open.pool), open: Mutex::new(Some(open)) }
     }
 
     /// Closes the pool, unless another manager uses it. A closed pool still works, but does not keep idle connections.
@@ -87,8 +105,11 @@ impl SharedPool {
     }
 
     fn drop_reference(&self) {
-        // If the mutex is locked, another thread is already leaving, or was doing so when the process forked.
-        drop(self.open.try_lock().map(|mut open| open.take()));
+        // If the mutex is locked, another thread is already doing this, or was when the process forked.
+        let Ok(mut open) = self.open.try_lock() else { return };
+        let reference = open.take();
+        drop(open);
+        drop(reference); // outside the mutex, because this may close the pool
     }
 }
 
@@ -117,13 +138,17 @@ pub fn close_all_unused() {
 /// Clears the cache inherited from the parent. Call this in the child, right after a fork. Inherited managers keep
 /// their pools.
 pub fn clear_inherited() {
-    // A mutex that another thread held at the time of the fork can never be locked in this process.
-    CACHE.ancestors().filter_map(|cache| cache.0.try_lock().ok()).for_each(|mut pools| pools.clear());
+    for cache in CACHE.ancestors() {
+        // A mutex that another thread held at the time of the fork can never be locked in this process.
+        if let Ok(mut pools) = cache.pools.try_lock() {
+            pools.clear();
+        }
+    }
 }
 
 /// Empties the cache, so that new managers do not share pools with existing ones.
 pub fn clear() {
-    let all = std::mem::take(&mut *lock(&CACHE.current().0));
+    let all = std::mem::take(&mut *lock(&CACHE.current().pools));
     drop(all); // outside the mutex, because this closes connections and may call into Python
 }
 
@@ -167,9 +192,9 @@ mod tests {
     fn unused_pools_are_evicted_in_lru_order() {
         let cache = Cache::default();
         let used = get(&cache, endpoint(9));
-        let unused = [1, 2, 3, 1].map(|port| Arc::clone(&get(&cache, endpoint(port)).0));
+        let unused = [1, 2, 3, 1].map(|port| Arc::clone(&get(&cache, endpoint(port)).pool));
         cache.trim(2);
         assert_eq!(unused.map(|pool| pool.current().is_closed()), [false, true, false, false]);
-        assert!(!used.0.current().is_closed());
+        assert!(!used.pool.current().is_closed());
     }
 }

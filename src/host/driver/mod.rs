@@ -96,9 +96,20 @@ pub(super) fn run_later(
 /// Releases an acquired lock that will never be returned to the caller. If the driver thread cannot be started, the
 /// lock is left to expire.
 pub fn release_grant(pool: Arc<dyn SessionSource>, lock_state: Arc<LockState>) {
-    let operation =
-        |context: SessionContext| async move { drop(release(&context, &lock_state, Subject::Lock).await) }.boxed();
-    _ = current().run(pool, Box::new(|context, _| operation(context)), oneshot::channel().1);
+    spawn(pool, |context| async move {
+        release(&context, &lock_state, Subject::Lock).await;
+    });
+}
+
+/// Runs `task` to completion in the driver's session for `pool`. Does nothing if the driver thread cannot be started.
+pub(super) fn spawn<F>(pool: Arc<dyn SessionSource>, task: impl FnOnce(SessionContext) -> F + Send + 'static)
+where
+    F: Future<Output = ()> + Send + 'static,
+{
+    // The task ignores cancellation, so the sender need not outlive this call.
+    let (_cancel, cancelled) = oneshot::channel();
+    let operation = |context, _| task(context).boxed();
+    _ = current().run(pool, Box::new(operation), cancelled);
 }
 
 /// Shuts the driver down at process exit.
