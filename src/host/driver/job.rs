@@ -1,6 +1,7 @@
 //! Jobs that other threads submit to the driver.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::sync::{SetOnce, oneshot};
@@ -12,13 +13,16 @@ use crate::engine::{Session, SessionContext};
 use crate::lease::Reason;
 use crate::master::health::EventLog;
 
+/// The due time of a job that must start right away. It is always in the past.
+pub(super) const IMMEDIATELY: Instant = Instant::from_zero(Duration::ZERO);
+
 /// Supplies the driver with sessions to one manager's masters.
 pub trait SessionSource: Send + Sync {
     /// Creates a session that the caller may keep indefinitely.
     fn new_session(&self) -> Session;
 
-    /// Lends the idle session that is still waiting for a reply about the lock value `key`, if there is one. A release
-    /// sent through another session could overtake the `SET` that acquires the lock.
+    /// Checks out the idle session that is still waiting for a reply about the lock value `key`, if there is one. A
+    /// release sent through another session could overtake the `SET` that acquires the lock.
     fn check_out_awaiting(&self, key: &[u8]) -> Option<Session>;
 
     /// Returns an idle session to the pool.
@@ -41,19 +45,19 @@ pub(super) struct Job {
 pub(in crate::host) type Operation = Box<dyn FnOnce(SessionContext, Cancel) -> BoxFuture<'static, ()> + Send>;
 
 pub(super) enum JobKind {
-    /// Runs an operation to completion. The receiver delivers a cancellation request.
-    Run(Operation, oneshot::Receiver<()>),
+    /// Runs an operation to completion. `cancelled` delivers a cancellation request.
+    Run { operation: Operation, cancelled: oneshot::Receiver<()> },
     /// Renews a lease until it is released or lost.
     Renew(Renewal),
     /// Releases a lease at process exit.
     Release(Arc<SharedLease>),
-    /// Releases a lease unless the holder has done so by the given instant.
-    EnsureRelease(Arc<SharedLease>, Instant),
-    /// Calls a function at the given instant, unless the flag is set first.
-    Later(Instant, Arc<SetOnce<()>>, Box<dyn FnOnce() + Send>),
+    /// Releases a lease unless the holder has done so by `due`.
+    EnsureRelease { lease: Arc<SharedLease>, due: Instant },
+    /// Calls `work` at `due`, unless `cancelled` is set first.
+    RunLater { due: Instant, cancelled: Arc<SetOnce<()>>, work: Box<dyn FnOnce() + Send> },
     /// Runs the queued repairs.
     Repair,
-    /// Reads the outstanding replies of a session whose pool is closed.
+    /// Reads the outstanding replies of a session whose pool is closed. The session is taken when the job starts.
     Flush(Option<Session>),
 }
 

@@ -36,7 +36,7 @@ use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::release::{Subject, release};
 use crate::engine::shared_lease::SharedLease;
 use crate::engine::{Session, SessionContext};
-use crate::host::driver::job::{Job, JobKind, Renewal};
+use crate::host::driver::job::{IMMEDIATELY, Job, JobKind, Renewal};
 use crate::host::per_process::PerProcess;
 use crate::lease::Step;
 use crate::lock_state::LockState;
@@ -65,13 +65,13 @@ pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Resul
 ///
 /// Returns an error if the driver thread cannot be started.
 pub(super) fn run_repairs(pool: Arc<dyn SessionSource>) -> io::Result<()> {
-    current().submit(Job { pool, kind: JobKind::Repair }, Instant::default())
+    current().submit(Job { pool, kind: JobKind::Repair }, IMMEDIATELY)
 }
 
 /// Closes a session of a closed pool once the outstanding replies have arrived, or immediately if the driver thread
 /// cannot be started.
 pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
-    _ = current().submit(Job { pool, kind: JobKind::Flush(Some(session)) }, Instant::default());
+    _ = current().submit(Job { pool, kind: JobKind::Flush(Some(session)) }, IMMEDIATELY);
 }
 
 /// Releases a lease that the holder has given up, unless the holder sends the release within `RELEASE_GRACE`.
@@ -80,7 +80,7 @@ pub(super) fn flush(pool: Arc<dyn SessionSource>, session: Session) {
 /// cannot be started.
 pub fn ensure_release(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) {
     let due = BootClock.now().after(RELEASE_GRACE);
-    _ = current().submit(Job { pool, kind: JobKind::EnsureRelease(lease, due) }, due);
+    _ = current().submit(Job { pool, kind: JobKind::EnsureRelease { lease, due } }, due);
 }
 
 /// Calls `work` on the driver thread at `due`, unless `cancelled` is set or the process exits first.
@@ -90,7 +90,7 @@ pub(super) fn run_later(
     cancelled: Arc<SetOnce<()>>,
     work: impl FnOnce() + Send + 'static,
 ) {
-    _ = current().submit(Job { pool, kind: JobKind::Later(due, cancelled, Box::new(work)) }, due);
+    _ = current().submit(Job { pool, kind: JobKind::RunLater { due, cancelled, work: Box::new(work) } }, due);
 }
 
 /// Releases an acquired lock that will never be returned to the caller. If the driver thread cannot be started, the
@@ -140,7 +140,9 @@ pub fn resume() -> io::Result<()> {
 
 /// Closes the connections inherited from the parent's driver. Call this in the child, right after a fork.
 pub fn close_inherited() {
-    DRIVERS.ancestors().for_each(|driver| driver.close_inherited());
+    for driver in DRIVERS.ancestors() {
+        driver.close_inherited();
+    }
 }
 
 static DRIVERS: PerProcess<Arc<Driver>> = PerProcess::new();

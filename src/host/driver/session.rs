@@ -46,28 +46,32 @@ pub(super) struct DriverSession {
 }
 
 impl DriverSession {
-    pub(super) fn new(
-        pool: Arc<dyn SessionSource>,
-        session: Session,
-        is_borrowed: bool,
-        host_waker: &HostWaker,
-    ) -> Self {
-        // A session's waker cannot be replaced. Other threads will drive a borrowed session later, so that session gets
-        // a separate waker instead of the driver's.
-        session.handle().enable_remote_wake((!is_borrowed).then(|| Arc::clone(host_waker)));
-        let (leases, foreground, background, cancel_all) = Default::default();
-        let idle_timeout = Duration::ZERO;
-        let idle_since = None;
+    /// Creates a session that belongs to the driver, and wakes it through `host_waker`.
+    pub(super) fn owned(pool: Arc<dyn SessionSource>, host_waker: &HostWaker) -> Self {
+        let session = pool.new_session();
+        session.handle().enable_remote_wake(Some(Arc::clone(host_waker)));
+        Self::new(pool, session)
+    }
+
+    /// Wraps a session that was checked out of `pool` for one job.
+    pub(super) fn borrowed(pool: Arc<dyn SessionSource>, session: Session) -> Self {
+        // A session's waker cannot be replaced, and other threads will drive this session later. It therefore gets a
+        // separate waker instead of the driver's.
+        session.handle().enable_remote_wake(None);
+        Self { is_borrowed: true, ..Self::new(pool, session) }
+    }
+
+    fn new(pool: Arc<dyn SessionSource>, session: Session) -> Self {
         Self {
             pool,
             session,
-            leases,
-            foreground,
-            background,
-            cancel_all,
-            is_borrowed,
-            idle_timeout,
-            idle_since,
+            leases: Vec::new(),
+            foreground: TaskCounter::default(),
+            background: TaskCounter::default(),
+            cancel_all: Arc::default(),
+            is_borrowed: false,
+            idle_timeout: Duration::ZERO,
+            idle_since: None,
             has_notified: false,
         }
     }
@@ -77,22 +81,26 @@ impl DriverSession {
         !self.is_borrowed && Arc::ptr_eq(&self.pool, pool)
     }
 
-    /// Spawns the task for a job. The task counts as foreground or background work until the matching guard is dropped.
+    /// Spawns the task for a job.
+    ///
+    /// Each task captures either the `foreground` or the `background` guard, and counts as that kind of work until it
+    /// drops the guard. The other guard is dropped when this function returns.
     pub(super) fn start_job(&mut self, kind: JobKind) {
         let foreground = self.foreground.enter();
         let background = self.background.enter();
         match kind {
-            JobKind::Run(operation, cancelled) => {
+            JobKind::Run { operation, cancelled } => {
                 let cancel_all = Arc::clone(&self.cancel_all);
                 let (cancel, cancel_of_operation) = oneshot::channel::<()>();
                 self.idle_timeout = IDLE_TIMEOUT;
+                // Cancel the operation when its caller does, or at process exit.
                 self.session.spawn(|_| async move {
                     select(cancelled, pin!(cancel_all.notified())).await;
                     drop(cancel);
                 });
                 self.session.spawn(|context| operation(context, cancel_of_operation.fuse()).map(|()| drop(foreground)));
             }
-            JobKind::EnsureRelease(lease, due) => {
+            JobKind::EnsureRelease { lease, due } => {
                 self.leases.push(Arc::downgrade(&lease));
                 self.idle_timeout = IDLE_TIMEOUT;
                 self.session.spawn(|context| async move {
@@ -106,20 +114,23 @@ impl DriverSession {
                 self.session.spawn(|context| async move {
                     run_renewals(&context, &renewal.lease).await;
                     renewal.is_active = false;
-                    drop((renewal, foreground));
+                    drop(renewal);
+                    drop(foreground);
                 });
             }
             JobKind::Release(lease) => self.session.spawn(|context| async move {
                 release_at_exit(&context, &lease).await;
                 drop(foreground);
             }),
-            JobKind::Later(due, cancelled, work) => self.session.spawn(|context| async move {
+            JobKind::RunLater { due, cancelled, work } => self.session.spawn(|context| async move {
+                // The timer is polled first, so check the flag afterward: cancellation wins if both are ready.
                 select(context.handle().sleep_until(due), pin!(cancelled.wait())).await;
                 if !cancelled.initialized() {
                     work();
                 }
                 drop(background);
             }),
+            // No task is needed: `foreground_tasks` keeps the session running until the replies have arrived.
             JobKind::Flush(_) => {}
             JobKind::Repair => self.session.spawn(|context| async move {
                 repair::run_repairs(&context).await;
@@ -131,11 +142,18 @@ impl DriverSession {
     /// Cancels all waits, and returns a release job for each lease whose release has not finished.
     pub(super) fn shut_down(&mut self) -> Vec<Job> {
         self.cancel_all.notify_waiters();
-        let leases = std::mem::take(&mut self.leases).into_iter().filter_map(|lease| lease.upgrade());
-        let release = |lease| Job { pool: Arc::clone(&self.pool), kind: JobKind::Release(lease) };
-        leases.filter(|lease| !lease.with(|state| state.has_release_ended())).map(release).collect()
+        let mut jobs = Vec::new();
+        for lease in std::mem::take(&mut self.leases) {
+            if let Some(lease) = lease.upgrade()
+                && !lease.with(|state| state.has_release_ended())
+            {
+                jobs.push(Job { pool: Arc::clone(&self.pool), kind: JobKind::Release(lease) });
+            }
+        }
+        jobs
     }
 
+    /// Runs the session's tasks. If there are new events to log, notifies Python through any lease's listener.
     pub(super) fn turn(&mut self) {
         self.session.turn();
         let has_events = self.pool.event_log().has_events();
@@ -154,19 +172,28 @@ impl DriverSession {
         self.foreground.count() + usize::from(is_flushing)
     }
 
-    /// Returns whether to keep this session, because there is work now or may be soon. Updates `idle_since`.
-    pub(super) fn try_continue(&mut self, now: Instant, is_shutting_down: bool) -> bool {
+    /// Updates `idle_since`, and prunes the references to leases that were dropped.
+    pub(super) fn update_idle_state(&mut self, now: Instant, is_shutting_down: bool) {
         let foreground = self.foreground_tasks();
+        // Each lease under renewal has a foreground task, so scan the list only if most of it may be stale.
         if self.leases.len() > 2 * foreground {
             self.leases.retain(|lease| lease.strong_count() > 0);
         }
-        let has_background_work = self.background.count() > 0;
-        let is_needed = if is_shutting_down { self.session.pending_repairs() > 0 } else { has_background_work };
-        if foreground > 0 || is_needed {
+
+        // At process exit, the only background work that counts is the pending repairs.
+        let background = if is_shutting_down { self.session.pending_repairs() } else { self.background.count() };
+        if foreground > 0 || background > 0 {
             self.idle_since = None;
+        } else if self.idle_since.is_none() {
+            self.idle_since = Some(now);
+        }
+    }
+
+    /// Returns whether the session has work, or may get more soon. Call [`Self::update_idle_state`] first.
+    pub(super) fn is_needed(&self, now: Instant, is_shutting_down: bool) -> bool {
+        if self.idle_since.is_none() {
             return true;
         }
-        self.idle_since.get_or_insert(now);
         !self.is_borrowed && !is_shutting_down && now < self.closes_at()
     }
 

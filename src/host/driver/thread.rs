@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Session;
-use crate::host::driver::job::{Job, JobKind, Operation, SessionSource};
+use crate::host::driver::job::{IMMEDIATELY, Job, JobKind, Operation, SessionSource};
 use crate::host::driver::session::DriverSession;
 use crate::host::{System, blocking};
 use crate::os;
@@ -61,6 +61,7 @@ pub(in crate::host) struct Driver {
     fails_to_start: AtomicBool,
 }
 
+/// The requests to the driver thread, and what that thread publishes about itself.
 #[derive(Default)]
 struct Mailbox {
     jobs: VecDeque<Job>,
@@ -93,9 +94,14 @@ impl Mailbox {
         !self.is_in_use() || self.remaining_tasks != before
     }
 
+    /// Returns whether a thread is running.
+    fn is_running(&self) -> bool {
+        self.host_waker.is_some()
+    }
+
     /// Returns whether a thread is running, or a paused thread has left unfinished work.
     fn is_in_use(&self) -> bool {
-        self.host_waker.is_some() || self.paused.is_some()
+        self.is_running() || self.paused.is_some()
     }
 }
 
@@ -124,7 +130,7 @@ impl Driver {
         operation: Operation,
         cancelled: oneshot::Receiver<()>,
     ) -> io::Result<()> {
-        self.submit(Job { pool, kind: JobKind::Run(operation, cancelled) }, Instant::default())
+        self.submit(Job { pool, kind: JobKind::Run { operation, cancelled } }, IMMEDIATELY)
     }
 
     /// Wakes the driver thread, if one is running, to check its sessions.
@@ -136,7 +142,7 @@ impl Driver {
     /// `due`.
     pub(super) fn submit(self: &Arc<Self>, job: Job, due: Instant) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
-        if mailbox.host_waker.is_none() {
+        if !mailbox.is_running() {
             self.start(&mut mailbox)?;
         }
         mailbox.jobs.push_back(job);
@@ -162,17 +168,20 @@ impl Driver {
         }
         let host_waker = Arc::clone(&thread.host_waker);
         let builder = thread::Builder::new().name("redlock-driver".into()).stack_size(STACK_SIZE);
-        mailbox.thread = Some(os::without_signals(|| builder.spawn(move || thread.run()))??);
+        let spawned = os::without_signals(|| builder.spawn(move || thread.run()))?;
+        mailbox.thread = Some(spawned?);
         mailbox.host_waker = Some(host_waker);
         Ok(())
     }
 
+    /// Stops the thread before a fork, and waits until it has exited. Its unfinished work stays in the mailbox.
     pub(in crate::host) fn pause(&self) {
         let mut mailbox = lock(&self.mailbox);
         let Some(thread) = mailbox.thread.take() else { return };
-        mailbox.is_pause_requested = mailbox.host_waker.is_some();
+        mailbox.is_pause_requested = mailbox.is_running();
         mailbox.wake();
         drop(mailbox);
+
         // Join even if the thread was about to exit anyway.
         _ = thread.join();
         // Linux keeps listing a thread briefly after the join, and Python counts threads using that list.
@@ -183,12 +192,18 @@ impl Driver {
         }
     }
 
+    /// Restarts the thread after a fork, if [`Self::pause`] left unfinished work.
     pub(in crate::host) fn resume(self: &Arc<Self>) -> io::Result<()> {
         let mut mailbox = lock(&self.mailbox);
         // A job that arrived during the pause has already started a thread, which took over the remaining work.
-        if mailbox.paused.is_some() { self.start(&mut mailbox) } else { Ok(()) }
+        if mailbox.paused.is_some() {
+            self.start(&mut mailbox)?;
+        }
+        Ok(())
     }
 
+    /// Requests the release of all leases, and waits for the thread to exit. Gives up after `reply_timeout` without
+    /// progress, or after [`EXIT_TIMEOUT_FACTOR`] times that in total.
     pub(in crate::host) fn shut_down(&self, reply_timeout: Duration) {
         let mut mailbox = lock(&self.mailbox);
         if !mailbox.is_in_use() {
@@ -196,15 +211,17 @@ impl Driver {
         }
         mailbox.shutdown = Shutdown::Requested;
         mailbox.wake();
+
         let deadline = BootClock.now().after(reply_timeout * EXIT_TIMEOUT_FACTOR);
-        let mut goes_on = true;
-        while goes_on {
+        loop {
             let before = mailbox.remaining_tasks;
             let timeout = reply_timeout.min(deadline.since(BootClock.now()));
             let waited = self.progress.wait_timeout_while(mailbox, timeout, |mailbox| !mailbox.has_progressed(before));
-            let (after, timeout) = waited.unwrap_or_else(PoisonError::into_inner);
-            goes_on = after.is_in_use() && !timeout.timed_out() && BootClock.now() < deadline;
-            mailbox = after;
+            let (guard, wait_result) = waited.unwrap_or_else(PoisonError::into_inner);
+            mailbox = guard;
+            if !mailbox.is_in_use() || wait_result.timed_out() || BootClock.now() >= deadline {
+                break;
+            }
         }
         mailbox.shutdown = Shutdown::NotRequested;
     }
@@ -219,7 +236,7 @@ impl Driver {
 
     /// Publishes `sources` and `deadline` in the mailbox, and returns whether the thread may sleep. Returns `false` if
     /// a job, a shutdown request or a pause request is pending.
-    fn may_sleep(&self, sources: &[Arc<Source>], deadline: Instant) -> bool {
+    fn prepare_to_sleep(&self, sources: &[Arc<Source>], deadline: Instant) -> bool {
         let mut mailbox = lock(&self.mailbox);
         mailbox.sources = sources.iter().map(Arc::downgrade).collect();
         mailbox.wakes_at = deadline;
@@ -231,20 +248,30 @@ impl Driver {
 struct DriverThread {
     driver: Arc<Driver>,
     host_waker: HostWaker,
+    /// A session without masters, which listens on the socket that `host_waker` writes to.
     wake_session: Session,
     sessions: Vec<DriverSession>,
     /// More jobs are expected until this instant. Advanced whenever a job other than [`JobKind::Run`] arrives.
     busy_until: Instant,
 }
 
+/// What the driver thread waits for, across all of its sessions.
+struct DriverWait {
+    sources: Vec<Arc<Source>>,
+    deadline: Instant,
+}
+
 impl DriverThread {
     fn new(driver: &Arc<Driver>) -> io::Result<Self> {
         let mut wake_session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
         let socket_waker = wake_session.handle().effects().host_waker(wake_session.handle())?;
-        let sleeper = Arc::clone(driver);
         wake_session.turn(); // start listening now, or the first wait would miss a wake-up
+
+        // Write to the socket only while the thread is waiting, and only once per wait.
+        let shared = Arc::clone(driver);
         let host_waker: HostWaker = Arc::new(move || {
-            if sleeper.is_asleep.swap(false, Ordering::SeqCst) {
+            let was_asleep = shared.is_asleep.swap(false, Ordering::SeqCst);
+            if was_asleep {
                 socket_waker();
             }
         });
@@ -265,30 +292,47 @@ impl DriverThread {
         self.driver.thread_id.store(rustix::thread::gettid().as_raw_nonzero().get(), Ordering::Relaxed);
         let driver = Arc::clone(&self.driver);
         loop {
-            if catch_unwind(AssertUnwindSafe(|| self.run_once())).is_err() {
+            let has_panicked = catch_unwind(AssertUnwindSafe(|| self.run_once())).is_err();
+            if has_panicked {
                 self.sessions.clear();
             }
+
+            // Decide and exit under one lock, so that a new job either is seen here or starts a new thread.
             let mut mailbox = lock(&driver.mailbox);
-            if mailbox.jobs.is_empty() && (mailbox.is_pause_requested || self.sessions.is_empty()) {
-                // Drop idle sessions. Restarting the thread just for them would make Python warn about forking a
-                // multithreaded process.
-                self.sessions.retain(|driven| driven.idle_since.is_none());
-                mailbox.host_waker = None;
-                mailbox.is_pause_requested = false;
-                mailbox.paused = (!self.sessions.is_empty()).then_some(self);
+            let wants_exit = mailbox.is_pause_requested || self.sessions.is_empty();
+            if wants_exit && mailbox.jobs.is_empty() {
+                self.exit(&mut mailbox);
                 break;
             }
         }
         driver.progress.notify_all();
     }
 
+    /// Records that the thread is no longer running, and saves any unfinished work for the next thread.
+    fn exit(mut self, mailbox: &mut Mailbox) {
+        // Drop idle sessions. Restarting the thread just for them would make Python warn about forking a multithreaded
+        // process.
+        self.sessions.retain(|driven| driven.idle_since.is_none());
+        mailbox.host_waker = None;
+        mailbox.is_pause_requested = false;
+        mailbox.paused = if self.sessions.is_empty() { None } else { Some(self) };
+    }
+
+    /// Runs one iteration of the event loop.
     fn run_once(&mut self) {
         self.wait();
         self.start_jobs();
-        self.sessions.iter_mut().for_each(DriverSession::turn);
+        self.turn_sessions();
         self.remove_idle_sessions();
     }
 
+    fn turn_sessions(&mut self) {
+        for driven in &mut self.sessions {
+            driven.turn();
+        }
+    }
+
+    /// Starts the queued jobs, and then the shutdown if one was requested before this call.
     fn start_jobs(&mut self) {
         let mut mailbox = lock(&self.driver.mailbox);
         let is_shutdown_requested = mailbox.shutdown == Shutdown::Requested;
@@ -296,23 +340,35 @@ impl DriverThread {
             mailbox.shutdown = Shutdown::InProgress;
         }
         drop(mailbox);
-        // Take one job at a time, so that the others stay queued if a job panics.
+
+        // Pop one job at a time, so that the others stay queued if a job panics.
         let busy_until = BootClock.now().after(BUSY_POLL_INTERVAL);
         while let Some(job) = self.next_job() {
-            if !matches!(job.kind, JobKind::Run(..)) {
+            if !matches!(job.kind, JobKind::Run { .. }) {
                 self.busy_until = busy_until;
             }
             self.start_job(job);
         }
+
         if is_shutdown_requested {
-            // An operation can only be canceled once it has started.
-            self.sessions.iter_mut().for_each(DriverSession::turn);
-            for job in self.sessions.iter_mut().flat_map(DriverSession::shut_down).collect::<Vec<_>>() {
-                self.start_job(job);
-            }
+            self.start_shutdown();
         }
     }
 
+    /// Cancels all waits for locks, and starts releasing all leases.
+    fn start_shutdown(&mut self) {
+        // An operation can only be canceled once it has started.
+        self.turn_sessions();
+        let mut releases = Vec::new();
+        for driven in &mut self.sessions {
+            releases.extend(driven.shut_down());
+        }
+        for release in releases {
+            self.start_job(release);
+        }
+    }
+
+    /// Pops a job. A separate function, so that the mailbox is unlocked before the job starts.
     fn next_job(&self) -> Option<Job> {
         lock(&self.driver.mailbox).jobs.pop_front()
     }
@@ -320,24 +376,29 @@ impl DriverThread {
     /// Starts a job in the driver's session for the job's pool, or in a borrowed session if the job needs a specific
     /// one.
     fn start_job(&mut self, Job { pool, mut kind }: Job) {
-        let awaiting = match &mut kind {
+        let borrowed = match &mut kind {
             JobKind::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
-            JobKind::EnsureRelease(lease, _) if lease.is_release_confirmed() => return,
+            JobKind::EnsureRelease { lease, .. } if lease.is_release_confirmed() => return,
             JobKind::Renew(renewal) => {
                 renewal.is_active = true;
                 None
             }
             JobKind::Release(lease) => pool.check_out_awaiting(&lease.lock_state().key),
             JobKind::Flush(session) => session.take(),
-            JobKind::Run(..) | JobKind::EnsureRelease(..) | JobKind::Later(..) | JobKind::Repair => None,
+            JobKind::Run { .. } | JobKind::EnsureRelease { .. } | JobKind::RunLater { .. } | JobKind::Repair => None,
         };
-        let is_borrowed = awaiting.is_some();
-        let known = self.sessions.iter_mut().find(|driven| !is_borrowed && driven.serves(&pool));
-        if let Some(driven) = known {
-            return driven.start_job(kind);
+
+        if borrowed.is_none()
+            && let Some(driven) = self.sessions.iter_mut().find(|driven| driven.serves(&pool))
+        {
+            driven.start_job(kind);
+            return;
         }
-        let session = awaiting.unwrap_or_else(|| pool.new_session());
-        let mut driven = DriverSession::new(pool, session, is_borrowed, &self.host_waker);
+
+        let mut driven = match borrowed {
+            Some(session) => DriverSession::borrowed(pool, session),
+            None => DriverSession::owned(pool, &self.host_waker),
+        };
         driven.start_job(kind);
         self.sessions.push(driven);
     }
@@ -347,46 +408,61 @@ impl DriverThread {
         let now = BootClock.now();
         let is_shutting_down = lock(&self.driver.mailbox).shutdown != Shutdown::NotRequested;
         for mut driven in std::mem::take(&mut self.sessions) {
-            if driven.try_continue(now, is_shutting_down) {
+            driven.update_idle_state(now, is_shutting_down);
+            if driven.is_needed(now, is_shutting_down) {
                 self.sessions.push(driven);
             } else if driven.is_borrowed {
                 driven.pool.check_in(driven.session);
             }
         }
         if is_shutting_down {
-            lock(&self.driver.mailbox).remaining_tasks =
-                self.sessions.iter().map(|driven| driven.foreground_tasks() + driven.session.pending_repairs()).sum();
-            self.driver.progress.notify_all();
+            self.report_shutdown_progress();
         }
+    }
+
+    /// Publishes the number of remaining tasks to the thread that is waiting in [`Driver::shut_down`].
+    fn report_shutdown_progress(&self) {
+        let remaining =
+            self.sessions.iter().map(|driven| driven.foreground_tasks() + driven.session.pending_repairs()).sum();
+        lock(&self.driver.mailbox).remaining_tasks = remaining;
+        self.driver.progress.notify_all();
     }
 
     /// Waits until a task can make progress. Other threads that wake a task signal the host only during this call.
     fn wait(&mut self) {
+        // Set the flag before looking for work, so that new work either is seen below or interrupts the poll.
         self.driver.is_asleep.store(true, Ordering::SeqCst);
         let now = BootClock.now();
-        let (sources, deadline) = self.next_wait(now);
-        let may_sleep = self.driver.may_sleep(&sources, deadline);
+        let DriverWait { sources, deadline } = self.next_wait(now);
+        let may_sleep = self.driver.prepare_to_sleep(&sources, deadline);
         let timeout = if may_sleep { deadline.since(now) } else { Duration::ZERO };
+
         let mark_awake = || self.driver.is_asleep.store(false, Ordering::SeqCst);
         // On failure, the next turn polls the descriptors again.
         _ = blocking::poll_then(&sources, timeout, mark_awake);
+
         let overrun = BootClock.now().since(now.after(timeout));
         if overrun > STALL_THRESHOLD {
-            self.sessions.iter().for_each(|driven| driven.session.record_stall(overrun));
+            for driven in &self.sessions {
+                driven.session.record_stall(overrun);
+            }
         }
         self.wake_session.turn();
     }
 
     /// Returns the sources that the sessions are waiting for, and the deadline for the wait.
-    fn next_wait(&self, now: Instant) -> (Vec<Arc<Source>>, Instant) {
+    fn next_wait(&self, now: Instant) -> DriverWait {
         let mut sources = self.wake_session.wait().sources;
         let mut deadline = if now < self.busy_until { self.busy_until } else { now.after(MAX_DRIVER_WAIT) };
         for driven in &self.sessions {
             let wait = driven.session.wait();
             sources.extend(wait.sources);
-            deadline = deadline.min(wait.deadline.unwrap_or(deadline)).min(driven.closes_at());
+            if let Some(next_timer) = wait.deadline {
+                deadline = deadline.min(next_timer);
+            }
+            deadline = deadline.min(driven.closes_at());
         }
-        (sources, deadline)
+        DriverWait { sources, deadline }
     }
 }
 
@@ -565,18 +641,17 @@ mod tests {
         let mut thread = DriverThread::new(&Arc::default()).unwrap();
         let (lease, _events) = lease(1_000_000_000, || ());
         thread.start_job(Job { pool: pool(), kind: JobKind::Renew(Renewal::new(lease)) });
-        thread.sessions.iter_mut().for_each(DriverSession::turn);
+        thread.turn_sessions();
         let now = BootClock.now();
-        assert_eq!(thread.next_wait(now).1, now.after(MAX_DRIVER_WAIT));
+        assert_eq!(thread.next_wait(now).deadline, now.after(MAX_DRIVER_WAIT));
     }
 
     /// The driver borrows a session with an outstanding command for a lock, so that the release cannot overtake that
     /// command. The session then returns to the pool, where other threads use it.
     #[test]
     fn returned_session_wakes_next_user() {
-        let no_op: HostWaker = Arc::new(|| ());
         let pool = pool();
-        let mut session = DriverSession::new(Arc::clone(&pool), pool.new_session(), true, &no_op).session;
+        let mut session = DriverSession::borrowed(Arc::clone(&pool), pool.new_session()).session;
         let changed = Arc::new(tokio::sync::Notify::new());
         let change = Arc::clone(&changed);
         session.spawn(|_| async move { change.notified().await });
