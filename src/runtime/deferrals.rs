@@ -1,10 +1,25 @@
 //! Deferrals let an operation that needs a reply postpone its session's default timeouts.
 //!
-//! A timeout waits only for the operations that were undecided when it became due. Otherwise a busy session would never
-//! replace a dead connection. As a result, an operation that started later can lose an attempt.
+//! By default, a command times out after `REPLY_TIMEOUT` (500 ms), which closes its connection. That is right when the
+//! other masters can decide without the reply. But if the only master stalls for a second, the caller would rather wait
+//! than fail. The connection cannot tell these cases apart, so the operation tells it:
+//!
+//! - An operation holds a [`Deferral`], from [`Deferrals::begin`], for as long as it cannot do without the replies. It
+//!   enforces its own, longer deadline in the meantime.
+//! - A default timeout that becomes due awaits [`Deferrals::ended`] before it fires. A `socket_timeout` that the caller
+//!   set for a native connection is never postponed.
+//!
+//! A timeout waits only for the deferrals that were active when it became due. Otherwise a busy session, which always
+//! has some, would never replace a dead connection. As a result, an operation that started later can lose an attempt:
+//!
+//! ```text
+//! deferral 1   |------------------|
+//! deferral 2                 |--------------|
+//! timeout              due ...... fires
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::Notify;
 
@@ -13,68 +28,87 @@ use tokio::sync::Notify;
 /// A deferral also applies to other operations' commands, because all operations in a session share connections, and a
 /// timeout on any command closes the connection.
 #[derive(Debug, Default)]
-pub struct Deferrals(Mutex<State>);
+pub struct Deferrals {
+    state: Mutex<State>,
+}
+
+/// Deferrals are numbered in the order in which they begin.
+type DeferralId = u64;
 
 #[derive(Debug, Default)]
 struct State {
-    last_id: u64,
-    active: BTreeSet<u64>,
-    /// The postponed timeouts, keyed by the ID of the last deferral that each waits for. A burst can create thousands
-    /// of both, so ending one deferral must not wake every timeout.
-    waiting: BTreeMap<u64, Arc<Notify>>,
+    newest_id: DeferralId,
+    /// The deferrals that have begun and not ended.
+    active: BTreeSet<DeferralId>,
+    /// The postponed timeouts, grouped by the value of `newest_id` when they became due. A group fires once every
+    /// deferral up to that ID has ended.
+    ///
+    /// Each group has its own `Notify`. A burst can create thousands of deferrals and timeouts, so ending one deferral
+    /// must not wake every timeout.
+    postponed: BTreeMap<DeferralId, Arc<Notify>>,
 }
 
 /// A guard that postpones timeouts until dropped.
 #[derive(Debug)]
-pub struct Deferral<'a>(&'a Deferrals, u64);
+pub struct Deferral<'a> {
+    deferrals: &'a Deferrals,
+    id: DeferralId,
+}
 
 impl Deferrals {
     /// Starts a deferral. The caller must enforce its own deadline.
     pub fn begin(&self) -> Deferral<'_> {
-        self.with(|state| {
-            state.last_id += 1;
-            state.active.insert(state.last_id);
-            Deferral(self, state.last_id)
-        })
+        let mut state = self.lock();
+        state.newest_id += 1;
+        let id = state.newest_id;
+        state.active.insert(id);
+        Deferral { deferrals: self, id }
     }
 
-    /// Ends all active deferrals, so that postponed timeouts fire.
+    /// Ends all active deferrals, so that postponed timeouts fire. A host calls this when its caller stops waiting.
     pub fn clear(&self) {
-        self.end(BTreeSet::clear);
+        let mut state = self.lock();
+        state.active.clear();
+        wake_due_timeouts(state);
     }
 
-    /// Waits until all currently active deferrals have ended. Later ones are ignored, because a busy session always has
-    /// some.
+    /// Waits until the deferrals that are active at the first poll have ended. Later ones are ignored.
     pub async fn ended(&self) {
-        let ended = self.with(|state| {
-            state.active.first()?;
-            Some(Arc::clone(state.waiting.entry(state.last_id).or_default()).notified_owned())
-        });
-        if let Some(ended) = ended {
-            ended.await;
-        }
+        let notified = {
+            let mut state = self.lock();
+            if state.active.is_empty() {
+                return;
+            }
+            let newest_id = state.newest_id;
+            let group = state.postponed.entry(newest_id).or_default();
+            // Subscribe before unlocking, so that the notification cannot be missed.
+            Arc::clone(group).notified_owned()
+        };
+        notified.await;
     }
 
-    /// Calls `remove` on the set of active deferrals, then wakes the timeouts that are no longer postponed.
-    fn end(&self, remove: impl FnOnce(&mut BTreeSet<u64>)) {
-        let due = self.with(|state| {
-            remove(&mut state.active);
-            let still_waiting = state.waiting.split_off(state.active.first().unwrap_or(&u64::MAX));
-            std::mem::replace(&mut state.waiting, still_waiting)
-        });
-        for ended in due.values() {
-            ended.notify_waiters();
-        }
-    }
-
-    fn with<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Deferral<'_> {
     fn drop(&mut self) {
-        self.0.end(|active| _ = active.remove(&self.1));
+        let mut state = self.deferrals.lock();
+        state.active.remove(&self.id);
+        wake_due_timeouts(state);
+    }
+}
+
+/// Unlocks `state`, and wakes the timeouts that no active deferral postpones any longer.
+fn wake_due_timeouts(mut state: MutexGuard<'_, State>) {
+    let oldest_active = state.active.first().copied().unwrap_or(DeferralId::MAX);
+    let still_postponed = state.postponed.split_off(&oldest_active);
+    let due = std::mem::replace(&mut state.postponed, still_postponed);
+    drop(state);
+
+    for group in due.values() {
+        group.notify_waiters();
     }
 }
 
