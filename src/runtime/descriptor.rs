@@ -13,6 +13,7 @@ use crate::os::{self, Identity};
 /// files. Inherited objects still hold the old numbers, and dropping those objects must not close the log files.
 #[derive(Debug)]
 pub struct Descriptor<T: AsFd> {
+    /// In an `Arc` only so that `drop` can leak the descriptor without unsafe code.
     fd: Arc<T>,
     identity: Option<Identity>,
 }
@@ -57,6 +58,7 @@ impl<T: AsFd> Deref for Descriptor<T> {
 impl<T: AsFd> Drop for Descriptor<T> {
     fn drop(&mut self) {
         if !self.is_open() {
+            // Leak a reference, so that the number is never closed.
             std::mem::forget(Arc::clone(&self.fd));
         }
     }

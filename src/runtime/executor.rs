@@ -52,6 +52,7 @@ struct Shared {
     random: Mutex<StdRng>,
     timers: Mutex<Timers>,
     deferrals: Deferrals,
+    /// New tasks, until the executor adopts them before its next poll.
     spawned: Mutex<Vec<BoxFuture<'static, ()>>>,
     sources: Mutex<Vec<Arc<Source>>>,
     undriven: Mutex<UndrivenTime>,
@@ -70,7 +71,29 @@ struct UndrivenTime {
 #[derive(Default)]
 struct Timers {
     next_id: u64,
-    pending: BTreeMap<(Instant, u64), Waker>,
+    /// The timers that have not fired yet. Firing a timer removes it.
+    pending: BTreeMap<TimerKey, Waker>,
+}
+
+/// Orders timers by deadline, and those with the same deadline by when they were first polled.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct TimerKey {
+    at: Instant,
+    id: u64,
+}
+
+impl Timers {
+    /// Adds a timer that wakes `waker` at `at`, and returns its ID.
+    fn insert(&mut self, at: Instant, waker: Waker) -> u64 {
+        let id = self.next_id;
+        self.next_id += 1;
+        self.pending.insert(TimerKey { at, id }, waker);
+        id
+    }
+
+    fn next_deadline(&self) -> Option<Instant> {
+        self.pending.first_key_value().map(|(key, _)| key.at)
+    }
 }
 
 impl Handle {
@@ -126,18 +149,23 @@ impl Handle {
         self.timeout_at(self.now().after(duration), work)
     }
 
-    /// Returns the result of `work`, or `None` if `work` takes longer than `duration`. Time during which the executor
-    /// was not driven is excluded, because a handshake cannot make progress then.
+    /// Like [`Self::timeout`], but counts only the time during which a host drives the executor.
+    ///
+    /// Use this for work that takes several round trips, such as a handshake, which cannot make progress while the
+    /// session is idle in the pool. Unlike [`Self::timeout`], this starts counting at the first poll, and never polls
+    /// `work` if `duration` is zero.
     pub async fn timeout_while_driven<T>(
         &self,
         duration: Duration,
         work: impl Future<Output = T> + Unpin,
     ) -> Option<T> {
         let start = self.now();
-        let absent = self.undriven_time();
+        let undriven_at_start = self.undriven_time();
         let mut work = work;
         loop {
-            let deadline = start.after(duration.saturating_add(self.undriven_time().saturating_sub(absent)));
+            // Each time the timer fires, move the deadline by the time that did not count.
+            let undriven = self.undriven_time().saturating_sub(undriven_at_start);
+            let deadline = start.after(duration.saturating_add(undriven));
             if self.now() >= deadline {
                 return None;
             }
@@ -161,9 +189,11 @@ impl Handle {
     /// Uses `host_waker`, or [`Effects::host_waker`] if that is `None`. Has no effect if a waker is already set.
     pub fn enable_remote_wake(&self, host_waker: Option<HostWaker>) {
         let executor_waker = &self.0.executor_waker;
-        if executor_waker.host_waker.get().is_none()
-            && let Some(host_waker) = host_waker.or_else(|| self.effects().host_waker(self).ok())
-        {
+        if executor_waker.host_waker.get().is_some() {
+            return;
+        }
+        let host_waker = host_waker.or_else(|| self.effects().host_waker(self).ok());
+        if let Some(host_waker) = host_waker {
             _ = executor_waker.host_waker.set(host_waker);
         }
     }
@@ -171,11 +201,12 @@ impl Handle {
     /// Runs `work` with remote wake-ups enabled only for that future, so that a caller's session does not keep the
     /// waker's descriptors open afterward.
     pub async fn with_remote_wake<F: Future>(&self, work: F) -> F::Output {
-        let host_waker =
-            self.0.executor_waker.host_waker.get().is_none().then(|| self.effects().host_waker(self).ok()).flatten();
+        let is_already_enabled = self.0.executor_waker.host_waker.get().is_some();
+        let host_waker = if is_already_enabled { None } else { self.effects().host_waker(self).ok() };
         let mut work = std::pin::pin!(work);
         std::future::poll_fn(|cx| {
-            let waker = Waker::from(Arc::new(TaskAndHostWaker(cx.waker().clone(), host_waker.clone())));
+            let wake_both = TaskAndHostWaker { task: cx.waker().clone(), host: host_waker.clone() };
+            let waker = Waker::from(Arc::new(wake_both));
             work.as_mut().poll(&mut Context::from_waker(&waker))
         })
         .await
@@ -211,6 +242,7 @@ impl std::fmt::Debug for Handle {
 pub struct Sleep {
     handle: Handle,
     at: Instant,
+    /// Set by the first poll, which registers the timer. That poll is pending even if `at` has passed.
     id: Option<u64>,
 }
 
@@ -218,18 +250,17 @@ impl Future for Sleep {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(id) = self.id else {
+            let id = lock(&self.handle.0.timers).insert(self.at, cx.waker().clone());
+            self.id = Some(id);
+            return Poll::Pending;
+        };
+
         let mut timers = lock(&self.handle.0.timers);
-        let id = self.id.unwrap_or(timers.next_id);
-        if self.id.is_none() {
-            timers.next_id += 1;
-            timers.pending.insert((self.at, id), cx.waker().clone());
-        } else if let Some(waker) = timers.pending.get_mut(&(self.at, id)) {
-            waker.clone_from(cx.waker());
-        } else {
-            return Poll::Ready(());
-        }
-        drop(timers);
-        self.id = Some(id);
+        let Some(waker) = timers.pending.get_mut(&TimerKey { at: self.at, id }) else {
+            return Poll::Ready(()); // the executor has fired the timer
+        };
+        waker.clone_from(cx.waker());
         Poll::Pending
     }
 }
@@ -237,7 +268,72 @@ impl Future for Sleep {
 impl Drop for Sleep {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            lock(&self.handle.0.timers).pending.remove(&(self.at, id));
+            lock(&self.handle.0.timers).pending.remove(&TimerKey { at: self.at, id });
+        }
+    }
+}
+
+pin_project! {
+    /// The future returned by [`Handle::timeout_at`]. An `async fn` would store `work` twice, and some are large.
+    #[must_use = "futures do nothing unless awaited"]
+    pub struct Timeout<F> {
+        #[pin]
+        work: F,
+        #[pin]
+        timer: Sleep,
+    }
+}
+
+impl<F: Future> Future for Timeout<F> {
+    type Output = Option<F::Output>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        match this.work.poll(cx) {
+            Poll::Ready(result) => Poll::Ready(Some(result)),
+            Poll::Pending => this.timer.poll(cx).map(|()| None),
+        }
+    }
+}
+
+/// The executor's waker. Records that a task was woken, and wakes the host if the host is waiting.
+struct ExecutorWaker {
+    /// Set when any task is woken, and cleared before the tasks are polled.
+    is_woken: AtomicBool,
+    /// Set by [`Executor::wait`], and cleared by [`Handle::end_wait`].
+    is_host_waiting: AtomicBool,
+    /// Set by [`Handle::enable_remote_wake`].
+    host_waker: OnceLock<HostWaker>,
+}
+
+impl Wake for ExecutorWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    /// Can be called from any thread. Either the host sees `is_woken` before waiting, or this call sees
+    /// `is_host_waiting`.
+    fn wake_by_ref(self: &Arc<Self>) {
+        self.is_woken.store(true, Ordering::SeqCst);
+        if self.is_host_waiting.load(Ordering::SeqCst)
+            && let Some(host_waker) = self.host_waker.get()
+        {
+            host_waker();
+        }
+    }
+}
+
+/// A waker that wakes both a task and the task's host.
+struct TaskAndHostWaker {
+    task: Waker,
+    host: Option<HostWaker>,
+}
+
+impl Wake for TaskAndHostWaker {
+    fn wake(self: Arc<Self>) {
+        self.task.wake_by_ref();
+        if let Some(host_waker) = &self.host {
+            host_waker();
         }
     }
 }
@@ -254,48 +350,13 @@ impl std::fmt::Debug for Executor {
     }
 }
 
-/// The executor's waker. Records that a task was woken, and wakes the host if the host is waiting.
-struct ExecutorWaker {
-    is_woken: AtomicBool,
-    is_host_waiting: AtomicBool,
-    host_waker: OnceLock<HostWaker>,
-}
-
-impl Wake for ExecutorWaker {
-    fn wake(self: Arc<Self>) {
-        self.wake_by_ref();
-    }
-
-    /// Can be called from any thread. Either the host sees `is_woken` before waiting, or this call sees `is_host_waiting`.
-    fn wake_by_ref(self: &Arc<Self>) {
-        self.is_woken.store(true, Ordering::SeqCst);
-        if self.is_host_waiting.load(Ordering::SeqCst)
-            && let Some(host_waker) = self.host_waker.get()
-        {
-            host_waker();
-        }
-    }
-}
-
-/// A waker that wakes both a task and the task's host.
-struct TaskAndHostWaker(Waker, Option<HostWaker>);
-
-impl Wake for TaskAndHostWaker {
-    fn wake(self: Arc<Self>) {
-        self.0.wake_by_ref();
-        if let Some(host_waker) = &self.1 {
-            host_waker();
-        }
-    }
-}
-
 /// Dropping a task may spawn another one. The new task and the handle would reference each other and keep the sockets
 /// open, so newly spawned tasks are dropped too.
 impl Drop for Executor {
     fn drop(&mut self) {
         self.tasks.clear();
-        let last = std::mem::take(&mut *lock(&self.handle.0.spawned));
-        drop(last);
+        let spawned = std::mem::take(&mut *lock(&self.handle.0.spawned));
+        drop(spawned); // outside the mutex, because dropping these tasks may spawn too
     }
 }
 
@@ -360,9 +421,9 @@ impl Executor {
         lock(&self.handle.0.undriven).parked_at
     }
 
-    /// Records that the executor was not driven for `absent`, even though it was not parked.
-    pub fn record_stall(&self, absent: Duration) {
-        lock(&self.handle.0.undriven).total += absent;
+    /// Records that the executor was not driven for `duration`, even though it was not parked.
+    pub fn record_stall(&self, duration: Duration) {
+        lock(&self.handle.0.undriven).total += duration;
     }
 
     /// Returns what the tasks are waiting for. The host calls this immediately before waiting. If another thread has
@@ -371,11 +432,13 @@ impl Executor {
     pub fn wait(&self) -> Wait {
         let executor_waker = &self.handle.0.executor_waker;
         executor_waker.is_host_waiting.store(true, Ordering::SeqCst);
-        let at_once = executor_waker.is_woken.load(Ordering::SeqCst).then(Instant::default);
+        let is_woken = executor_waker.is_woken.load(Ordering::SeqCst);
         let sources = lock(&self.handle.0.sources).clone();
-        Wait { sources, deadline: at_once.or_else(|| self.next_deadline()) }
+        let deadline = if is_woken { Some(Instant::default()) } else { lock(&self.handle.0.timers).next_deadline() };
+        Wait { sources, deadline }
     }
 
+    /// Polls new and woken tasks until there are none left.
     fn poll_woken(&mut self) {
         let executor_waker = Arc::clone(&self.handle.0.executor_waker);
         let waker = Waker::from(Arc::clone(&executor_waker));
@@ -383,52 +446,30 @@ impl Executor {
         loop {
             executor_waker.is_woken.store(false, Ordering::SeqCst);
             self.tasks.extend(lock(&self.handle.0.spawned).drain(..));
-            let finished_one = matches!(self.tasks.poll_next_unpin(&mut cx), Poll::Ready(Some(())));
-            let more = executor_waker.is_woken.load(Ordering::SeqCst) || !lock(&self.handle.0.spawned).is_empty();
-            if !finished_one && !more {
+            let polled = self.tasks.poll_next_unpin(&mut cx);
+            // `poll_next` returns as soon as one task finishes, possibly before it has polled the others.
+            let has_finished_task = polled == Poll::Ready(Some(()));
+            let has_new_work =
+                executor_waker.is_woken.load(Ordering::SeqCst) || !lock(&self.handle.0.spawned).is_empty();
+            if !has_finished_task && !has_new_work {
                 return;
             }
         }
     }
 
-    fn next_deadline(&self) -> Option<Instant> {
-        lock(&self.handle.0.timers).pending.first_key_value().map(|(&(at, _), _)| at)
-    }
-
     /// Wakes all tasks whose timers are due. Returns whether there were any.
     fn fire_timers(&self, now: Instant) -> bool {
         let mut timers = lock(&self.handle.0.timers);
-        if timers.pending.first_key_value().is_none_or(|(&(at, _), _)| at > now) {
+        if timers.next_deadline().is_none_or(|deadline| deadline > now) {
             return false;
         }
-        let later = timers.pending.split_off(&(now, u64::MAX));
+        let later = timers.pending.split_off(&TimerKey { at: now, id: u64::MAX });
         let due = std::mem::replace(&mut timers.pending, later);
         drop(timers);
-        due.into_values().for_each(Waker::wake);
-        true
-    }
-}
-
-pin_project! {
-    /// The future returned by [`Handle::timeout_at`]. An `async fn` would store `work` twice, and some are large.
-    #[must_use = "futures do nothing unless awaited"]
-    pub struct Timeout<F> {
-        #[pin]
-        work: F,
-        #[pin]
-        timer: Sleep,
-    }
-}
-
-impl<F: Future> Future for Timeout<F> {
-    type Output = Option<F::Output>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let this = self.project();
-        match this.work.poll(cx) {
-            Poll::Ready(result) => Poll::Ready(Some(result)),
-            Poll::Pending => this.timer.poll(cx).map(|()| None),
+        for waker in due.into_values() {
+            waker.wake();
         }
+        true
     }
 }
 
@@ -490,14 +531,11 @@ mod tests {
     }
 
     #[test]
-    fn timeout_excludes_parked_time() {
+    fn timeout_while_driven_excludes_parked_time() {
         let (mut executor, time) = executor();
         let handle = executor.handle.clone();
-        let mut result =
-            start(
-                &mut executor,
-                async move { handle.timeout_while_driven(SECOND, std::future::pending::<()>()).await },
-            );
+        let timeout = async move { handle.timeout_while_driven(SECOND, std::future::pending::<()>()).await };
+        let mut result = start(&mut executor, timeout);
         executor.park();
         time.pass(5000);
         executor.unpark();

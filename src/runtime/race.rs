@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
 
 use crate::runtime::Handle;
@@ -21,24 +20,20 @@ where
     F: Future<Output = Result<T, E>>,
 {
     let mut attempts = attempts.into_iter().fuse();
-    let mut begun = FuturesUnordered::new();
-    let mut last = None;
+    let mut running = FuturesUnordered::new();
+    let mut last_failure = None;
     loop {
-        let next = attempts.next();
-        let is_last = next.is_none();
-        begun.extend(next);
-        let ended = if is_last {
-            begun.next().await
+        let finished = if let Some(attempt) = attempts.next() {
+            running.push(attempt);
+            let Some(finished) = handle.timeout(head_start, running.next()).await else { continue };
+            finished
         } else {
-            match select(begun.next(), handle.sleep(head_start)).await {
-                Either::Left((ended, _)) => ended,
-                Either::Right(_) => continue,
-            }
+            running.next().await
         };
-        match ended {
+        match finished {
             Some(Ok(success)) => return Some(Ok(success)),
-            Some(failure) => last = Some(failure),
-            None => return last,
+            Some(failure) => last_failure = Some(failure),
+            None => return last_failure,
         }
     }
 }

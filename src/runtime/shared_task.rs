@@ -21,10 +21,21 @@ pub(crate) struct SharedTask {
 #[derive(Default)]
 struct Wakers(Mutex<Vec<Waker>>);
 
+impl Wakers {
+    fn register(&self, waker: &Waker) {
+        let mut wakers = lock(&self.0);
+        if !wakers.iter().any(|registered| registered.will_wake(waker)) {
+            wakers.push(waker.clone());
+        }
+    }
+}
+
 impl Wake for Wakers {
     fn wake(self: Arc<Self>) {
         let wakers = std::mem::take(&mut *lock(&self.0));
-        wakers.into_iter().for_each(Waker::wake);
+        for waker in wakers {
+            waker.wake();
+        }
     }
 }
 
@@ -37,13 +48,11 @@ impl SharedTask {
     pub(crate) fn poll(&self, cx: &Context<'_>) -> Poll<()> {
         let mut slot = lock(&self.task);
         let Some(task) = &mut *slot else { return Poll::Ready(()) };
-        let mut wakers = lock(&self.wakers.0);
-        if !wakers.iter().any(|waker| waker.will_wake(cx.waker())) {
-            wakers.push(cx.waker().clone());
-        }
-        drop(wakers);
+
+        self.wakers.register(cx.waker());
         let wake_all = Waker::from(Arc::clone(&self.wakers));
         std::task::ready!(task.as_mut().poll(&mut Context::from_waker(&wake_all)));
+
         *slot = None;
         drop(slot);
         wake_all.wake();

@@ -23,7 +23,9 @@ pub struct WakeReceiver(Socket);
 /// Returns an error if the process is out of file descriptors.
 pub fn socket_waker(handle: &Handle) -> io::Result<(SocketWaker, WakeReceiver)> {
     let (near, far) = os::socket_pair()?;
-    Ok((SocketWaker(Descriptor::new(far.into())), WakeReceiver(Socket::new(Source::new(near), handle))))
+    let waker = SocketWaker(Descriptor::new(far.into()));
+    let receiver = WakeReceiver(Socket::new(Source::new(near), handle));
+    Ok((waker, receiver))
 }
 
 impl SocketWaker {
