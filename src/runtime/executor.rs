@@ -531,6 +531,25 @@ mod tests {
     }
 
     #[test]
+    fn timeout_at_polls_work_before_timer() {
+        let (mut executor, time) = executor();
+        let deadline = Instant::from_zero(SECOND);
+        let handle = executor.handle.clone();
+        // This work becomes ready together with the timer, so the order of polling decides.
+        let mut tied = start(&mut executor, handle.timeout_at(deadline, handle.sleep_until(deadline)));
+        let mut stuck = start(&mut executor, handle.timeout_at(deadline, std::future::pending::<()>()));
+
+        time.pass(999);
+        executor.run_until_stalled();
+        assert!(tied.try_recv().is_err() && stuck.try_recv().is_err());
+
+        time.pass(1);
+        executor.run_until_stalled();
+        assert_eq!(tied.try_recv(), Ok(Some(())));
+        assert_eq!(stuck.try_recv(), Ok(None));
+    }
+
+    #[test]
     fn timeout_while_driven_excludes_parked_time() {
         let (mut executor, time) = executor();
         let handle = executor.handle.clone();
