@@ -17,7 +17,7 @@ use crate::clock::{BootClock, Clock};
 use crate::engine::request::Cancel;
 use crate::engine::{Session, SessionContext};
 use crate::os::{self, Pid, getpid};
-use crate::runtime::{HostWaker, Source};
+use crate::runtime::{HostWaker, Readiness, Source};
 use crate::sync::{self, thread};
 
 /// The maximum duration of one wait.
@@ -185,7 +185,10 @@ pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, after_wait: 
     let broken = PollFlags::ERR | PollFlags::HUP | PollFlags::NVAL;
     for (source, fd) in sources.iter().zip(&fds) {
         let events = fd.revents();
-        source.ready(events.intersects(PollFlags::IN | broken), events.intersects(PollFlags::OUT | broken));
+        source.mark_ready(Readiness {
+            readable: events.intersects(PollFlags::IN | broken),
+            writable: events.intersects(PollFlags::OUT | broken),
+        });
     }
     Ok(ready_count > 0)
 }

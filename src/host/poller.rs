@@ -10,7 +10,7 @@ use mio::event::Event;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Registry, Token};
 
-use crate::runtime::{Descriptor, Source};
+use crate::runtime::{Descriptor, Readiness, Source};
 
 /// The maximum number of events read per system call.
 const EVENTS_PER_POLL: usize = 64;
@@ -27,6 +27,7 @@ pub struct Poller {
     last_token: usize,
 }
 
+/// Implements [`AsFd`] for mio's [`Poll`], as [`Descriptor`] requires.
 #[derive(Debug)]
 struct MioPoll(Poll);
 
@@ -42,6 +43,7 @@ impl AsFd for MioPoll {
 struct Watched {
     source: Arc<Source>,
     token: Token,
+    /// Whether the current registration includes writability.
     wants_write: bool,
 }
 
@@ -64,11 +66,10 @@ impl Poller {
 
     /// Reads all pending events without blocking, and marks their sources as ready. Returns whether there were any.
     pub fn read_events(&mut self) -> bool {
+        let Some(MioPoll(poll)) = self.poll.get_mut() else { return false };
         let mut has_events = false;
         // If polling fails, the next turn reads the events.
-        while let Some(MioPoll(poll)) = self.poll.get_mut()
-            && poll.poll(&mut self.events, Some(Duration::ZERO)).is_ok()
-        {
+        while poll.poll(&mut self.events, Some(Duration::ZERO)).is_ok() {
             for event in &self.events {
                 // Identify the source by token, because descriptor numbers are reused.
                 if let Some(watched) = self.watched.iter().find(|watched| watched.token == event.token()) {
@@ -87,13 +88,12 @@ impl Poller {
     pub fn watch(&mut self, sources: &[Arc<Source>]) {
         let Some(MioPoll(poll)) = self.poll.get_mut() else { return };
         let registry = poll.registry();
-        self.watched.retain(|old| {
-            let stays = sources.iter().any(|source| Arc::ptr_eq(source, &old.source));
-            if !stays {
-                _ = registry.deregister(&mut SourceFd(&old.fd()));
-            }
-            stays
-        });
+
+        let is_wanted = |watched: &Watched| sources.iter().any(|source| Arc::ptr_eq(source, &watched.source));
+        for removed in self.watched.extract_if(.., |watched| !is_wanted(watched)) {
+            _ = registry.deregister(&mut SourceFd(&removed.fd()));
+        }
+
         for source in sources {
             if let Some(known) = self.watched.iter_mut().find(|watched| Arc::ptr_eq(source, &watched.source)) {
                 known.update_interest(registry);
@@ -122,9 +122,10 @@ impl Watched {
     /// would report an event for every message that the peer reads.
     fn update_interest(&mut self, registry: &Registry) {
         let wants_write = self.source.wants_write();
-        if wants_write != self.wants_write
-            && registry.reregister(&mut SourceFd(&self.fd()), self.token, interest(wants_write)).is_ok()
-        {
+        if wants_write == self.wants_write {
+            return;
+        }
+        if registry.reregister(&mut SourceFd(&self.fd()), self.token, interest(wants_write)).is_ok() {
             self.wants_write = wants_write;
         }
     }
@@ -134,7 +135,10 @@ impl Watched {
             self.source.mark_read_closed();
         }
         let broken = event.is_error();
-        self.source.ready(event.is_readable() || broken, event.is_writable() || event.is_write_closed() || broken);
+        self.source.mark_ready(Readiness {
+            readable: event.is_readable() || broken,
+            writable: event.is_writable() || event.is_write_closed() || broken,
+        });
     }
 }
 

@@ -20,8 +20,10 @@ use crate::runtime::{Source, lock};
 /// and waits for the loop to write one back.
 #[derive(Debug)]
 pub struct Poller {
+    /// The event loop's end of the socket pair.
     socket: TcpStream,
     sources: Vec<Arc<Source>>,
+    /// The sources that a task is waiting for, shared with the helper thread.
     watched: Arc<Mutex<Vec<Watched>>>,
     /// Set when the loop reads the thread's notification, and cleared when [`Poller::watch`] acknowledges it.
     is_notified: bool,
@@ -47,12 +49,13 @@ impl Poller {
     ///
     /// Returns an error if the process is out of file descriptors or the thread cannot be started.
     pub fn new() -> io::Result<Self> {
-        let (socket, other) = os::socket_pair()?;
+        let (socket, thread_socket) = os::socket_pair()?;
+        let thread_socket = TcpStream::from(thread_socket);
         let watched = Arc::default();
-        let theirs = Arc::clone(&watched);
-        let other = TcpStream::from(other);
+        let thread_watched = Arc::clone(&watched);
+        let run = move || while notify_when_ready(&thread_watched, &thread_socket) {};
         let builder = thread::Builder::new().name("redlock-loop".into());
-        os::without_signals(|| builder.spawn(move || while notify_when_ready(&theirs, &other) {}))??;
+        os::without_signals(|| builder.spawn(run))??;
         Ok(Self { socket: socket.into(), sources: Vec::new(), watched, is_notified: false })
     }
 
@@ -67,8 +70,11 @@ impl Poller {
         while (&self.socket).read(&mut [0; 64]).is_ok_and(|count| count > 0) {
             self.is_notified = true;
         }
+        if self.sources.is_empty() {
+            return false;
+        }
         // If polling fails, the next turn polls again.
-        !self.sources.is_empty() && poll_then(&self.sources, Duration::ZERO, || ()).unwrap_or(false)
+        poll_then(&self.sources, Duration::ZERO, || ()).unwrap_or(false)
     }
 
     /// Replaces the set of watched sources.
@@ -93,11 +99,15 @@ fn notify_when_ready(watched: &Mutex<Vec<Watched>>, mut socket: &TcpStream) -> b
     let watched = lock(watched).clone();
     let sources = watched.iter().map(|watched| PollFd::new(watched.source.socket(), watched.interest));
     let mut fds: Vec<_> = [PollFd::new(socket, PollFlags::IN)].into_iter().chain(sources).collect();
-    let is_ready = poll(&mut fds, None).is_ok_and(|ready| ready > 0) && fds[0].revents().is_empty();
-    if is_ready {
+    let has_events = poll(&mut fds, None).is_ok_and(|ready| ready > 0);
+    let is_woken_by_loop = !fds[0].revents().is_empty();
+    if has_events && !is_woken_by_loop {
+        // Notify the loop, and wait for nothing but its acknowledgment.
         _ = socket.write(&[1]);
         _ = poll(&mut fds[..1], None);
     }
+
+    // Consume what the loop wrote. EOF means that the poller was dropped.
     match socket.read(&mut [0; 64]) {
         Ok(count) => count > 0,
         Err(error) => error.kind() == ErrorKind::WouldBlock,

@@ -28,7 +28,7 @@ use crate::host::pool::{Pool, ProcessPool};
 use crate::master::connection::Connection;
 use crate::net::bounded::Outstanding;
 use crate::os::{getpid, socket_pair};
-use crate::runtime::{Handle, HostWaker, Socket, Source};
+use crate::runtime::{Handle, HostWaker, Readiness, Socket, Source};
 use crate::sync::atomic::{AtomicBool, Ordering};
 use crate::sync::{self, thread};
 
@@ -178,7 +178,7 @@ fn connect(handle: &Handle) -> Connection {
     thread::spawn(|| serve(far.into()));
     let socket = Socket::new(Source::new(near), handle);
     socket.source().socket().set_nonblocking(true).unwrap();
-    socket.source().ready(false, true);
+    socket.source().mark_ready(Readiness::WRITABLE);
     let source = Arc::downgrade(socket.source());
     let config = AsyncConnectionConfig::new().set_response_timeout(None).set_connection_timeout(None);
     let login = RedisConnectionInfo::default().set_skip_set_lib_name();
@@ -237,7 +237,7 @@ fn readiness_during_read_is_not_lost() {
         let source = Arc::clone(socket.source());
         let reply = move || {
             (&far).write_all(b"+").unwrap();
-            source.ready(true, false);
+            source.mark_ready(Readiness::READABLE);
         };
         reply();
         let other_host = thread::spawn(move || {

@@ -22,4 +22,4 @@ pub(crate) use executor::{lock, on_heap};
 pub(crate) use race::race;
 pub(crate) use shared_task::SharedTask;
 pub use socket_waker::{SocketWaker, WakeReceiver, socket_waker};
-pub use source::{Socket, Source};
+pub use source::{Readiness, Socket, Source};

@@ -15,6 +15,22 @@ use crate::sync::{Mutex, lock};
 /// The maximum number of bytes per read. Replies to lock commands fit in one read, and longer replies take several.
 const READ_SIZE: usize = 1024;
 
+/// The directions in which a socket has become ready.
+#[derive(Debug, Clone, Copy)]
+pub struct Readiness {
+    /// Whether a read may make progress.
+    pub readable: bool,
+    /// Whether a write may make progress.
+    pub writable: bool,
+}
+
+impl Readiness {
+    /// Ready for reading only.
+    pub const READABLE: Self = Self { readable: true, writable: false };
+    /// Ready for writing only.
+    pub const WRITABLE: Self = Self { readable: false, writable: true };
+}
+
 /// A socket that the host polls, and the tasks to wake when it is ready.
 ///
 /// Readiness is cleared *before* each system call, never after. On a shared connection, another host may report new
@@ -36,7 +52,7 @@ struct State {
 
 impl Source {
     /// Wraps a non-blocking stream socket of any address family. The source is not ready until the host calls
-    /// [`Source::ready`].
+    /// [`Source::mark_ready`].
     #[must_use]
     pub fn new(socket: OwnedFd) -> Self {
         let state = State { readable: false, writable: false, is_read_closed: false, reader: None, writer: None };
@@ -69,14 +85,20 @@ impl Source {
 
     /// Marks the socket as readable, writable or both, and wakes the waiting tasks. After an error or a hang-up, the
     /// host must report both.
-    pub fn ready(&self, readable: bool, writable: bool) {
+    pub fn mark_ready(&self, Readiness { readable, writable }: Readiness) {
         let mut state = lock(&self.state);
         state.readable |= readable;
         state.writable |= writable;
         let reader = state.reader.take_if(|_| readable);
         let writer = state.writer.take_if(|_| writable);
         drop(state);
-        reader.into_iter().chain(writer).for_each(Waker::wake);
+
+        if let Some(reader) = reader {
+            reader.wake();
+        }
+        if let Some(writer) = writer {
+            writer.wake();
+        }
     }
 
     /// Records that the peer closed the connection. Unread data may still precede the EOF.
@@ -84,7 +106,7 @@ impl Source {
     /// An edge-triggered host must call this, because a single event may cover both the data and the EOF.
     pub fn mark_read_closed(&self) {
         lock(&self.state).is_read_closed = true;
-        self.ready(true, false);
+        self.mark_ready(Readiness::READABLE);
     }
 
     /// Polls for write readiness, as reported by the host, without clearing it.
@@ -107,7 +129,8 @@ impl Source {
     /// Polls for read readiness and clears it. Returns whether the peer has closed the connection.
     fn take_readable(&self, cx: &Context<'_>) -> Poll<bool> {
         let mut state = lock(&self.state);
-        if std::mem::take(&mut state.readable) {
+        if state.readable {
+            state.readable = false;
             return Poll::Ready(state.is_read_closed);
         }
         state.reader = Some(cx.waker().clone());
@@ -156,10 +179,16 @@ impl AsyncRead for Socket {
                 Err(error) => error.kind() == ErrorKind::WouldBlock,
             };
             if !is_drained {
-                self.source.ready(true, false);
+                self.source.mark_ready(Readiness::READABLE);
             }
-            if !result.as_ref().is_err_and(is_retryable) {
-                return Poll::Ready(result.map(|count| buf.advance(count)));
+
+            match result {
+                Ok(count) => {
+                    buf.advance(count);
+                    return Poll::Ready(Ok(()));
+                }
+                Err(error) if is_retryable(&error) => {}
+                Err(error) => return Poll::Ready(Err(error)),
             }
         }
     }
@@ -171,11 +200,14 @@ impl AsyncWrite for Socket {
             std::task::ready!(self.source.take_writable(cx));
             // Unlike write(2), this does not raise SIGPIPE if the peer has closed the connection.
             let result = self.source.socket().write(buf);
-            if !result.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
-                self.source.ready(false, true);
+            let is_full = result.as_ref().is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+            if !is_full {
+                self.source.mark_ready(Readiness::WRITABLE);
             }
-            if !result.as_ref().is_err_and(is_retryable) {
-                return Poll::Ready(result);
+
+            match result {
+                Err(error) if is_retryable(&error) => {}
+                result => return Poll::Ready(result),
             }
         }
     }
@@ -190,7 +222,8 @@ impl AsyncWrite for Socket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         // Copy the slices, because writev(2) could raise SIGPIPE.
-        self.poll_write(cx, &slices.iter().map(|slice| &**slice).collect::<Vec<_>>().concat())
+        let slices: Vec<&[u8]> = slices.iter().map(|slice| &**slice).collect();
+        self.poll_write(cx, &slices.concat())
     }
 
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -237,7 +270,7 @@ mod tests {
             far.write_all(b"+OK").unwrap();
             assert_eq!(read(&mut socket), None);
             assert!(socket.source.wants_read() && !socket.source.wants_write());
-            socket.source.ready(true, false);
+            socket.source.mark_ready(Readiness::READABLE);
             assert!(!socket.source.wants_read());
             assert_eq!(read(&mut socket), Some(3));
         }
@@ -247,7 +280,7 @@ mod tests {
     fn one_event_reads_long_reply() {
         let (mut socket, mut far, _executor) = connected();
         far.write_all(&[0; 2 * READ_SIZE]).unwrap();
-        socket.source.ready(true, false);
+        socket.source.mark_ready(Readiness::READABLE);
         assert_eq!([(); 3].map(|()| read(&mut socket)), [Some(READ_SIZE), Some(READ_SIZE), None]);
     }
 
@@ -263,18 +296,18 @@ mod tests {
     #[test]
     fn write_to_full_socket_waits_for_readiness() {
         let (mut socket, _far, _executor) = connected();
-        socket.source.ready(false, true);
+        socket.source.mark_ready(Readiness::WRITABLE);
         assert!(std::iter::from_fn(|| socket.write(&[0; 4096]).now_or_never()).map(Result::unwrap).sum::<usize>() > 0);
-        socket.source.ready(true, false);
+        socket.source.mark_ready(Readiness::READABLE);
         assert!(socket.source.wants_write());
-        socket.source.ready(false, true);
+        socket.source.mark_ready(Readiness::WRITABLE);
         assert!(!socket.source.wants_write());
     }
 
     #[test]
     fn vectored_write_sends_all_slices() {
         let (mut socket, mut far, _executor) = connected();
-        socket.source.ready(false, true);
+        socket.source.mark_ready(Readiness::WRITABLE);
         let slices = [IoSlice::new(b"ab"), IoSlice::new(b"c")];
         assert_eq!(socket.write_vectored(&slices).now_or_never().unwrap().unwrap(), 3);
         let mut received = [0; 3];
