@@ -23,7 +23,8 @@ const TAG: &[u8] = b"redlock/";
 #[must_use]
 pub fn holder(owner: &[u8], host: &str, pid: u32) -> Vec<u8> {
     let host = host.replace(|letter: char| !letter.is_ascii_alphanumeric() && !".-".contains(letter), "_");
-    [owner, if owner.is_empty() { b"" } else { b":" }, TAG, format!("{host}/{pid}/").as_bytes()].concat()
+    let separator: &[u8] = if owner.is_empty() { b"" } else { b":" };
+    [owner, separator, TAG, format!("{host}/{pid}/").as_bytes()].concat()
 }
 
 /// Builds a lock value from the `holder` prefix, the Unix time in milliseconds, `/` and the `unique` part.
@@ -40,8 +41,8 @@ pub fn with_holder(holder: &[u8], since_epoch: impl FnOnce() -> Duration, unique
 /// Returns whether `value` looks like a lock value. Used to filter candidates when scanning for locks.
 #[must_use]
 pub fn may_be_key(value: &[u8]) -> bool {
-    value.len() == KEY_LEN && value.iter().all(u8::is_ascii_alphanumeric)
-        || value.windows(TAG.len()).any(|at| at == TAG)
+    let is_plain = value.len() == KEY_LEN && value.iter().all(u8::is_ascii_alphanumeric);
+    is_plain || value.windows(TAG.len()).any(|window| window == TAG)
 }
 
 /// Generates a lock value from the random bytes of `fill`, which must be the operating system's generator.

@@ -1,5 +1,9 @@
 //! The hosts, which do the waiting for the engine. All code that blocks, sleeps or starts a thread lives in this
 //! module.
+//!
+//! A blocking call such as `lock()` enters through `lanes`, which decides where it runs. Usually it checks out a
+//! session from the [`pool`], and [`blocking`] drives that session on the calling thread. The [`driver`] thread does
+//! the background work, and an event loop drives its own session through a [`poller`].
 
 pub mod blocking;
 pub mod driver;

@@ -13,6 +13,7 @@ pub(crate) struct PerProcess<T> {
     first: OnceLock<Box<Link<T>>>,
 }
 
+/// One process's value. The links form a chain from the oldest ancestor that used the cell to the current process.
 #[derive(Debug)]
 struct Link<T> {
     pid: Pid,

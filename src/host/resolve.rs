@@ -15,18 +15,22 @@ pub(super) async fn resolve(host: String, port: u16, handle: &Handle) -> io::Res
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(address, port)]);
     }
-    let (done, receiver) = socket_waker(handle)?;
-    let found = Arc::new(Mutex::new(Err(io::ErrorKind::NotFound.into())));
-    let result = Arc::clone(&found);
+
+    let (waker, receiver) = socket_waker(handle)?;
     let look_up = move || (host.as_str(), port).to_socket_addrs().map(Iterator::collect);
-    let in_thread = look_up.clone();
+    let result = Arc::new(Mutex::new(None));
+    let thread_result = Arc::clone(&result);
+    let thread_look_up = look_up.clone();
     let thread = std::thread::Builder::new().name("redlock-dns".into()).spawn(move || {
-        *lock(&result) = in_thread();
-        done.wake();
+        let addresses = thread_look_up();
+        *lock(&thread_result) = Some(addresses);
+        waker.wake();
     });
     if thread.is_err() {
         return look_up();
     }
+
     receiver.woken().await;
-    std::mem::replace(&mut *lock(&found), Err(io::ErrorKind::NotFound.into()))
+    let addresses = lock(&result).take();
+    addresses.unwrap_or_else(|| Err(io::ErrorKind::NotFound.into()))
 }

@@ -31,32 +31,36 @@ pub(crate) struct Bounded<S> {
 
 /// A shared count of the messages expected on one connection: command replies and key invalidations.
 #[derive(Debug, Clone, Default)]
-pub struct Outstanding(Arc<AtomicU64>);
+pub struct Outstanding {
+    count: Arc<AtomicU64>,
+}
 
 /// A guard that counts one expected message until dropped.
 #[derive(Debug)]
-pub(crate) struct Expected(Outstanding);
+pub(crate) struct Expected {
+    outstanding: Outstanding,
+}
 
 impl Outstanding {
     /// Increments the count until the returned guard is dropped.
     pub(crate) fn expect(&self) -> Expected {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Expected(self.clone())
+        self.count.fetch_add(1, Ordering::Relaxed);
+        Expected { outstanding: self.clone() }
     }
 
     /// Returns whether no messages are expected.
     pub(crate) fn is_empty(&self) -> bool {
-        self.0.load(Ordering::Relaxed) == 0
+        self.count.load(Ordering::Relaxed) == 0
     }
 
     fn allowance(&self) -> u64 {
-        BASE_BYTES.saturating_add(BYTES_PER_COMMAND.saturating_mul(self.0.load(Ordering::Relaxed)))
+        BASE_BYTES.saturating_add(BYTES_PER_COMMAND.saturating_mul(self.count.load(Ordering::Relaxed)))
     }
 }
 
 impl Drop for Expected {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Ordering::Relaxed);
+        self.outstanding.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

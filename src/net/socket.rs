@@ -30,17 +30,20 @@ impl UnreachableAddresses {
     /// Returns `addresses` in the order to try them: alternating between IPv6 and IPv4 (RFC 8305, section 4), with
     /// previously unreachable addresses last.
     fn in_attempt_order(&self, addresses: &[SocketAddr]) -> Vec<SocketAddr> {
-        let is_first =
-            |address: &&SocketAddr| addresses.first().is_some_and(|first| first.is_ipv6() == address.is_ipv6());
-        let (some, others): (Vec<&SocketAddr>, Vec<&SocketAddr>) = addresses.iter().partition(is_first);
-        let turns = some.into_iter().enumerate().map(|(turn, address)| (2 * turn, *address));
-        let turns = turns.chain(others.into_iter().enumerate().map(|(turn, address)| (2 * turn + 1, *address)));
+        let Some(first) = addresses.first() else { return Vec::new() };
+        let (first_family, other_family): (Vec<SocketAddr>, Vec<SocketAddr>) =
+            addresses.iter().partition(|address| address.is_ipv6() == first.is_ipv6());
+
+        let mut ordered = Vec::with_capacity(addresses.len());
+        for index in 0..first_family.len().max(other_family.len()) {
+            ordered.extend(first_family.get(index));
+            ordered.extend(other_family.get(index));
+        }
+
+        // The sort is stable, so the reachable and the unreachable addresses each keep their order.
         let unreachable = lock(&self.0);
-        let mut in_attempt_order: Vec<_> =
-            turns.map(|(turn, address)| (unreachable.contains(&address), turn, address)).collect();
-        drop(unreachable);
-        in_attempt_order.sort_unstable();
-        in_attempt_order.into_iter().map(|(_, _, address)| address).collect()
+        ordered.sort_by_key(|address| unreachable.contains(address));
+        ordered
     }
 
     /// Records whether a connection attempt succeeded, unless the mutex is locked.
@@ -86,10 +89,11 @@ pub async fn connect_any(
         attempt.is_connected = true;
         Ok(socket)
     };
-    let no_address = || io::Error::new(io::ErrorKind::NotFound, "hostname did not resolve to any address");
-    race(unreachable.in_attempt_order(addresses).into_iter().map(connect), HEAD_START, handle)
-        .await
-        .unwrap_or_else(|| Err(no_address()))
+    let attempts = unreachable.in_attempt_order(addresses).into_iter().map(connect);
+    match race(attempts, HEAD_START, handle).await {
+        Some(result) => result,
+        None => Err(io::Error::new(io::ErrorKind::NotFound, "hostname did not resolve to any address")),
+    }
 }
 
 /// Connects to a Unix domain socket.

@@ -34,10 +34,12 @@ pub fn on_fork() {
     LAST_FORKED.store(getpid(), Ordering::Relaxed);
 }
 
-fn identify(number: u32, last_forked: Pid) -> Pid {
+/// Combines an OS process ID with its generation. A process either is `last_forked` itself, or descends from it and
+/// belongs to the next generation.
+fn identify(os_pid: u32, last_forked: Pid) -> Pid {
     let generation = last_forked >> 32;
-    let same = generation << 32 | Pid::from(number);
-    if last_forked == same { same } else { same + (1 << 32) }
+    let in_same_generation = (generation << 32) | Pid::from(os_pid);
+    if in_same_generation == last_forked { last_forked } else { in_same_generation + (1 << 32) }
 }
 
 /// Returns the time since boot, including time spent suspended.

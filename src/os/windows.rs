@@ -65,9 +65,10 @@ pub fn socket_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let near = TcpStream::connect(listener.local_addr()?)?;
     let far = loop {
         let (far, peer) = listener.accept()?;
+        // Another program may have connected first.
         if peer == near.local_addr()? {
             break far;
-        } // otherwise another program connected first
+        }
     };
     for end in [&near, &far] {
         end.set_nonblocking(true)?;
