@@ -36,11 +36,20 @@ const KNOWN_EXTENSIONS: [ObjectIdentifier; 11] = [
 #[derive(Debug)]
 pub(super) struct Certificate {
     whole: CertificateInner<Raw>,
-    /// The basic constraints extension, preceded by its critical flag.
-    pub(super) basic: Option<(bool, BasicConstraints)>,
+    basic_constraints: Option<BasicConstraints>,
+    /// Whether the basic constraints extension is present and marked critical.
+    pub(super) has_critical_constraints: bool,
     pub(super) key_usage: Option<KeyUsage>,
     pub(super) key_id: Option<SubjectKeyIdentifier>,
     pub(super) authority: AuthorityKeyIdentifier,
+}
+
+/// The subject alternative names extension.
+#[derive(Clone, Copy)]
+pub(super) struct AlternativeNames {
+    /// Whether the list of names is empty or malformed.
+    pub(super) is_empty: bool,
+    pub(super) is_critical: bool,
 }
 
 impl std::ops::Deref for Certificate {
@@ -57,8 +66,18 @@ impl Certificate {
         let whole = CertificateInner::<Raw>::from_der(der).ok()?;
         let body = whole.tbs_certificate();
         let mut ids = std::collections::BTreeSet::new();
-        body.extensions().into_iter().flatten().all(|extension| ids.insert(extension.extn_id)).then_some(Self {
-            basic: body.get_extension().ok()?,
+        for extension in body.extensions().into_iter().flatten() {
+            let is_new = ids.insert(extension.extn_id);
+            if !is_new {
+                return None;
+            }
+        }
+
+        // `get_extension` returns the critical flag and the decoded extension.
+        let basic_constraints = body.get_extension().ok()?;
+        Some(Self {
+            has_critical_constraints: matches!(basic_constraints, Some((true, _))),
+            basic_constraints: basic_constraints.map(|(_, constraints)| constraints),
             key_usage: body.get_extension().ok()?.map(|(_, usage)| usage),
             key_id: body.get_extension().ok()?.map(|(_, id)| id),
             authority: body.get_extension().ok()?.map(|(_, authority)| authority).unwrap_or_default(),
@@ -75,9 +94,12 @@ impl Certificate {
     /// As in OpenSSL, the signature is not checked, because a trusted certificate does not need one.
     pub(super) fn is_self_signed(&self) -> bool {
         let AuthorityKeyIdentifier { key_identifier, authority_cert_serial_number: serial, .. } = &self.authority;
-        self.is_self_issued()
-            && key_identifier.as_ref().zip(self.key_id.as_ref()).is_none_or(|(theirs, own)| *theirs == own.0)
-            && serial.as_ref().is_none_or(|serial| serial.as_bytes() == self.serial_number().as_bytes())
+        let key_matches = match (key_identifier, &self.key_id) {
+            (Some(signing_key), Some(SubjectKeyIdentifier(own_key))) => signing_key == own_key,
+            _ => true,
+        };
+        let serial_matches = serial.as_ref().is_none_or(|serial| serial.as_bytes() == self.serial_number().as_bytes());
+        self.is_self_issued() && key_matches && serial_matches
     }
 
     /// Returns whether the issuer and the subject are the same.
@@ -87,19 +109,21 @@ impl Certificate {
 
     /// Returns whether the basic constraints mark this as a CA certificate.
     pub(super) fn is_ca(&self) -> bool {
-        self.basic.as_ref().is_some_and(|(_, basic)| basic.ca)
+        self.basic_constraints.as_ref().is_some_and(|constraints| constraints.ca)
     }
 
     /// Returns the maximum number of intermediates allowed below this certificate, or `None` if there is no limit.
     pub(super) fn path_length(&self) -> Option<usize> {
-        self.basic.as_ref()?.1.path_len_constraint.map(usize::from)
+        self.basic_constraints.as_ref()?.path_len_constraint.map(usize::from)
     }
 
     /// Returns whether this is a legacy CA certificate: one that lacks basic constraints, but that OpenSSL still
     /// accepts as a CA outside strict mode.
     pub(super) fn is_legacy_ca(&self) -> bool {
-        let old = self.version() == Version::V1 && self.is_self_signed();
-        self.basic.is_none() && self.allows(KeyUsages::KeyCertSign) && (old || self.key_usage.is_some())
+        let is_v1_root = self.version() == Version::V1 && self.is_self_signed();
+        self.basic_constraints.is_none()
+            && self.allows(KeyUsages::KeyCertSign)
+            && (is_v1_root || self.key_usage.is_some())
     }
 
     /// Returns whether the key usage extension permits `usage`. A missing extension permits everything.
@@ -109,17 +133,17 @@ impl Certificate {
 
     /// Returns whether the extended key usage, if present, permits use by a TLS server or by a CA for TLS servers.
     pub(super) fn allows_server_auth(&self) -> bool {
-        self.get_extension::<ExtendedKeyUsage>()
-            .is_ok_and(|found| found.is_none_or(|(_, purposes)| purposes.0.contains(&rfc5280::ID_KP_SERVER_AUTH)))
+        let Ok(extension) = self.get_extension::<ExtendedKeyUsage>() else { return false };
+        let Some((_, ExtendedKeyUsage(purposes))) = extension else { return true };
+        purposes.contains(&rfc5280::ID_KP_SERVER_AUTH)
     }
 
     /// Returns whether the legacy `nsCertType` extension, if present, permits use by a TLS server. OpenSSL still checks
     /// this extension.
     pub(super) fn allows_netscape_server(&self) -> bool {
-        self.extension(NETSCAPE_TYPE).is_none_or(|extension| {
-            BitStringRef::from_der(extension.extn_value.as_bytes())
-                .is_ok_and(|types| types.bits().nth(NETSCAPE_SERVER_BIT) == Some(true))
-        })
+        let Some(extension) = self.extension(NETSCAPE_TYPE) else { return true };
+        let Ok(types) = BitStringRef::from_der(extension.extn_value.as_bytes()) else { return false };
+        types.bits().nth(NETSCAPE_SERVER_BIT) == Some(true)
     }
 
     /// Returns whether the certificate has a critical extension that OpenSSL does not recognize.
@@ -127,10 +151,11 @@ impl Certificate {
         self.extensions().into_iter().flatten().any(|each| each.critical && !KNOWN_EXTENSIONS.contains(&each.extn_id))
     }
 
-    /// Returns the encoded subject alternative names and the extension's critical flag.
-    pub(super) fn alternative_names(&self) -> Option<(&[u8], bool)> {
+    /// Returns the subject alternative names extension, if present.
+    pub(super) fn alternative_names(&self) -> Option<AlternativeNames> {
         let extension = self.extension(rfc5280::ID_CE_SUBJECT_ALT_NAME)?;
-        Some((AnyRef::from_der(extension.extn_value.as_bytes()).map_or(&[], AnyRef::value), extension.critical))
+        let encoded: &[u8] = AnyRef::from_der(extension.extn_value.as_bytes()).map_or(&[], AnyRef::value);
+        Some(AlternativeNames { is_empty: encoded.is_empty(), is_critical: extension.critical })
     }
 
     /// Returns whether the signature algorithm inside the signed data matches the outer one.

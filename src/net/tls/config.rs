@@ -90,6 +90,7 @@ impl TlsSettings {
         }))
     }
 
+    /// Loads the client certificate chain and its private key. Returns `None` if neither is configured.
     fn load_client_certificate(&self, provider: &CryptoProvider) -> Result<Option<CertifiedKey>, TlsError> {
         let Some(cert_file) = &self.cert_file else {
             return match &self.key_file {
@@ -98,14 +99,21 @@ impl TlsSettings {
             };
         };
         let origin = describe_file("client certificate file", cert_file);
-        let chain = parse_pem(&read_file(cert_file, &origin)?, &origin)?;
+        let pem = read_file(cert_file, &origin)?;
+        let chain = parse_pem(&pem, &origin)?;
         let key = load_private_key(self.key_file.as_ref().unwrap_or(cert_file))?;
-        let (Ok(key), Some(leaf)) = (provider.key_provider.load_private_key(key), Certificate::parse(&chain[0])) else {
+        let Ok(key) = provider.key_provider.load_private_key(key) else {
             return Err(TlsError::Unsupported { origin });
         };
+        let Some(leaf) = Certificate::parse(&chain[0]) else {
+            return Err(TlsError::Unsupported { origin });
+        };
+
         // Compare the keys here, because rustls's check rejects X.509 version 1 client certificates, which servers
         // accept.
-        if key.public_key().is_some_and(|key| leaf.subject_public_key_info().to_der().as_deref() != Ok(key.as_ref())) {
+        if let Some(public_key) = key.public_key()
+            && leaf.subject_public_key_info().to_der().as_deref() != Ok(public_key.as_ref())
+        {
             return Err(TlsError::KeyMismatch { origin });
         }
         Ok(Some(CertifiedKey::new(chain, key)))

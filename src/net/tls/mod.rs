@@ -29,6 +29,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{AlertDescription, CertificateError, Error, PeerMisbehaved};
 
+use self::config::NoCertificate;
 use crate::runtime::{ByteStream, Source, Stream};
 
 pub use settings::{SystemStore, TlsError, TlsSettings};
@@ -52,19 +53,20 @@ where
     let invalid = |message| io::Error::new(io::ErrorKind::InvalidInput, message);
     let name = ServerName::try_from(server_name.to_owned())
         .map_err(|_| invalid(format!("TLS server name {server_name:?}: expected a DNS name or an IP address")))?;
-    let no_certificate = Arc::default();
+    let no_certificate = Arc::<NoCertificate>::default();
     let config = tls.client_config(Arc::clone(&no_certificate)).map_err(|error| match error {
         TlsError::Unsupported { .. } => io::Error::new(io::ErrorKind::Unsupported, error),
         _ => invalid(error.to_string()),
     })?;
-    TlsConnector::from(config).connect(name, stream).await.map_err(|error| {
-        classify_handshake_error(&error, no_certificate.was_requested.load(Ordering::Relaxed)).unwrap_or(error)
-    })
+
+    let handshake = TlsConnector::from(config).connect(name, stream).await;
+    handshake.map_err(|error| classify_handshake_error(error, &no_certificate))
 }
 
 impl ByteStream for TlsStream<Stream> {
     fn source(&self) -> Weak<Source> {
-        self.get_ref().0.source()
+        let (stream, _) = self.get_ref();
+        stream.source()
     }
 }
 
@@ -86,28 +88,31 @@ impl HandshakeError {
     }
 }
 
-/// Converts a handshake error into a more useful one, or returns `None` to keep the original. Formats the custom
-/// verifier's reasons, and distinguishes what rustls does not support from what rustls rejects.
-fn classify_handshake_error(error: &io::Error, lacks_certificate: bool) -> Option<io::Error> {
+/// Separates handshakes that were rejected from those that rustls does not support, for which the caller may fall back
+/// to redis-py. Gives both a more useful message, and returns any other error unchanged.
+fn classify_handshake_error(error: io::Error, no_certificate: &NoCertificate) -> io::Error {
+    let Some(cause) = error.get_ref().and_then(|cause| cause.downcast_ref::<Error>()) else { return error };
+    let lacks_certificate = no_certificate.was_requested.load(Ordering::Relaxed);
     let rejected = |reason| io::Error::new(error.kind(), HandshakeError::Rejected(reason));
     let unsupported = || format!("rustls does not support the server certificate's format or algorithm ({error})");
-    match error.get_ref()?.downcast_ref::<Error>()? {
+    match cause {
         // TLS 1.2 has no dedicated alert for a missing client certificate.
         Error::AlertReceived(AlertDescription::HandshakeFailure) if lacks_certificate => {
-            Some(rejected("the server requires a client certificate: set ssl_certfile".into()))
+            rejected("the server requires a client certificate: set ssl_certfile".into())
         }
         Error::AlertReceived(AlertDescription::HandshakeFailure) => {
-            Some(io::Error::new(io::ErrorKind::Unsupported, HandshakeError::Alert(unsupported())))
+            io::Error::new(io::ErrorKind::Unsupported, HandshakeError::Alert(unsupported()))
         }
-        Error::Other(reason) => Some(rejected(format!("invalid peer certificate: {reason}"))),
+        // A rejection by our own verifier.
+        Error::Other(reason) => rejected(format!("invalid peer certificate: {reason}")),
         Error::InvalidCertificate(
             CertificateError::BadEncoding
             | CertificateError::Other(_)
             | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
         )
         | Error::PeerMisbehaved(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme) => {
-            Some(io::Error::new(io::ErrorKind::Unsupported, unsupported()))
+            io::Error::new(io::ErrorKind::Unsupported, unsupported())
         }
-        _ => None,
+        _ => error,
     }
 }

@@ -34,7 +34,7 @@ pub(super) fn describe_file(role: &str, path: &Path) -> String {
 
 /// Reads a file, stripping any UTF-8 byte order mark.
 pub(super) fn read_file(file: &Path, origin: &str) -> Result<Vec<u8>, TlsError> {
-    let content = fs::read_file(file).map_err(|source| TlsError::Unreadable { origin: origin.to_owned(), source })?;
+    let content = fs::read(file).map_err(|source| TlsError::Unreadable { origin: origin.to_owned(), source })?;
     Ok(content.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&content).to_vec())
 }
 
@@ -43,16 +43,18 @@ pub(super) fn load_configured(settings: &TlsSettings) -> Result<Vec<Trusted>, Tl
     let mut configured = Vec::new();
     if let Some(file) = &settings.ca_file {
         let origin = describe_file("CA file", file);
-        configured.extend(require_well_formed(parse_pem(&read_file(file, &origin)?, &origin)?, &origin)?);
+        let pem = read_file(file, &origin)?;
+        let certificates = parse_pem(&pem, &origin)?;
+        configured.extend(require_well_formed(certificates, &origin)?);
     }
     if let Some(directory) = &settings.ca_path {
-        configured.extend(with_origin(
-            load_hashed_directory(directory).unwrap_or_default(),
-            &describe_file("CA directory", directory).into(),
-        ));
+        let certificates = load_hashed_directory(directory).unwrap_or_default();
+        let origin = describe_file("CA directory", directory);
+        configured.extend(with_origin(certificates, &origin.into()));
     }
     if let Some(data) = &settings.ca_data {
-        configured.extend(require_well_formed(parse_ca_data(data)?, "CA data")?);
+        let certificates = parse_ca_data(data)?;
+        configured.extend(require_well_formed(certificates, "CA data")?);
     }
     Ok(configured)
 }
@@ -76,7 +78,8 @@ fn load_hashed_directory(directory: &Path) -> io::Result<Vec<CertificateDer<'sta
         let file = entry.path();
         // `is_file` follows the symlinks created by `openssl rehash`, and excludes pipes, which would block.
         if entry.file_name().to_str().is_some_and(is_hashed_name) && file.is_file() {
-            certificates.extend(CertificateDer::pem_slice_iter(&fs::read_file(file).unwrap_or_default()).flatten());
+            let pem = fs::read(file).unwrap_or_default();
+            certificates.extend(CertificateDer::pem_slice_iter(&pem).flatten());
         }
     }
     Ok(certificates)
@@ -84,12 +87,13 @@ fn load_hashed_directory(directory: &Path) -> io::Result<Vec<CertificateDer<'sta
 
 /// Returns whether `name` is an OpenSSL hashed file name, such as `9d66eef0.0`.
 fn is_hashed_name(name: &str) -> bool {
-    name.split_once('.').is_some_and(|(hash, number)| {
-        let digits = |text: &str| !text.is_empty() && text.bytes().all(|digit| digit.is_ascii_digit());
-        hash.len() == 8 && hash.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f')) && digits(number)
-    })
+    let Some((hash, number)) = name.split_once('.') else { return false };
+    let is_hash = hash.len() == 8 && hash.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+    let is_number = !number.is_empty() && number.bytes().all(|digit| digit.is_ascii_digit());
+    is_hash && is_number
 }
 
+/// Parses one or more PEM certificates. OpenSSL's `TRUSTED CERTIFICATE` format is reported as unsupported.
 pub(super) fn parse_pem(pem: &[u8], origin: &str) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     match certificates {
@@ -125,12 +129,18 @@ fn split_der(data: &[u8]) -> Option<Vec<CertificateDer<'static>>> {
 /// The cached system trust store, and the state of its files when they were read. Loading the store takes milliseconds.
 struct CachedStore {
     store: SystemStore,
-    stamps: Vec<FileStamp>,
+    /// One entry per path of `store`, which is `None` if the metadata could not be read.
+    stamps: Vec<Option<FileStamp>>,
     trusted: Arc<[Trusted]>,
 }
 
 /// The inode, size and modification time of a file or directory, used to detect changes.
-type FileStamp = Option<(u64, u64, SystemTime)>;
+#[derive(PartialEq, Eq)]
+struct FileStamp {
+    inode: u64,
+    size: u64,
+    modified: SystemTime,
+}
 
 static CACHED_STORE: Mutex<Option<CachedStore>> = Mutex::new(None);
 
@@ -147,7 +157,7 @@ impl SystemStore {
     /// The result is cached until a file or directory changes. Never blocks on the cache's mutex, because the thread
     /// holding the mutex may not exist in a forked child. Such a child reloads the store on every call.
     pub(super) fn trusted(&self) -> Arc<[Trusted]> {
-        let stamps: Vec<FileStamp> = self.file.iter().chain(&self.directories).map(|path| file_stamp(path)).collect();
+        let stamps: Vec<_> = self.file.iter().chain(&self.directories).map(|path| file_stamp(path)).collect();
         let Ok(mut cached) = CACHED_STORE.try_lock() else { return self.load() };
         if let Some(cached) = cached.as_ref().filter(|cached| cached.store == *self && cached.stamps == stamps) {
             return Arc::clone(&cached.trusted);
@@ -160,7 +170,7 @@ impl SystemStore {
     fn load(&self) -> Arc<[Trusted]> {
         let mut certificates: Vec<_> = self.certificates.iter().cloned().map(CertificateDer::from).collect();
         if let Some(file) = &self.file {
-            let pem = fs::read_file(file).unwrap_or_default();
+            let pem = fs::read(file).unwrap_or_default();
             certificates.extend(CertificateDer::pem_slice_iter(&pem).flatten());
         }
         for directory in &self.directories {
@@ -172,9 +182,9 @@ impl SystemStore {
     }
 }
 
-fn file_stamp(path: &Path) -> FileStamp {
+fn file_stamp(path: &Path) -> Option<FileStamp> {
     let metadata = fs::metadata(path).ok()?;
-    Some((os::inode(&metadata), metadata.len(), metadata.modified().ok()?))
+    Some(FileStamp { inode: os::inode(&metadata), size: metadata.len(), modified: metadata.modified().ok()? })
 }
 
 #[cfg(test)]

@@ -39,7 +39,8 @@ impl Rules {
         if !root.allows(KeyCertSign) {
             return Err("the certificate's key usage does not allow certificate signing");
         }
-        if !(root.is_ca() || root.is_legacy_ca() && !self.strict) {
+        let counts_as_ca = root.is_ca() || (root.is_legacy_ca() && !self.strict);
+        if !counts_as_ca {
             return Err("not a CA certificate (basicConstraints lacks CA:TRUE)");
         }
         if !root.allows_server_auth() {
@@ -58,8 +59,8 @@ impl Rules {
         path: &VerifiedPath<'_>,
         root: Option<&Certificate>,
     ) -> Result<(), &'static str> {
-        let intermediates: Vec<_> = path.intermediate_certificates().map(webpki::Cert::der).collect();
-        let intermediates: Option<Vec<_>> = intermediates.iter().map(|der| Certificate::parse(der)).collect();
+        let intermediates: Option<Vec<_>> =
+            path.intermediate_certificates().map(|intermediate| Certificate::parse(&intermediate.der())).collect();
         let (Some(intermediates), Some(root)) = (intermediates, root) else {
             return Err("a CA certificate in the chain is malformed");
         };
@@ -71,9 +72,14 @@ impl Rules {
             return Err("the chain exceeds the root CA's path length constraint");
         }
         if self.strict {
-            std::iter::once(leaf).chain(&intermediates).try_for_each(check_strict)?;
+            let below_root = || std::iter::once(leaf).chain(&intermediates);
+            for certificate in below_root() {
+                check_strict(certificate)?;
+            }
             check_strict(root)?;
-            return std::iter::once(leaf).chain(&intermediates).try_for_each(check_authority_key_id);
+            for certificate in below_root() {
+                check_authority_key_id(certificate)?;
+            }
         }
         Ok(())
     }
@@ -85,7 +91,10 @@ fn check_validity_period(certificate: &Certificate, now: UnixTime) -> Result<(),
     if now < validity.not_before.to_unix_duration().as_secs() {
         return Err("the certificate is not yet valid");
     }
-    if now > validity.not_after.to_unix_duration().as_secs() { Err("the certificate has expired") } else { Ok(()) }
+    if now > validity.not_after.to_unix_duration().as_secs() {
+        return Err("the certificate has expired");
+    }
+    Ok(())
 }
 
 /// Checks OpenSSL's requirements for a TLS server certificate, other than the extended key usage.
@@ -94,20 +103,25 @@ fn check_server_usage(leaf: &Certificate) -> Result<(), &'static str> {
     if !is_allowed || !leaf.allows_netscape_server() {
         return Err("the certificate's key usage does not allow use by a TLS server");
     }
-    if leaf.has_unknown_critical() { Err("the certificate has an unknown critical extension") } else { Ok(()) }
+    if leaf.has_unknown_critical() {
+        return Err("the certificate has an unknown critical extension");
+    }
+    Ok(())
 }
 
 /// Applies the RFC 5280 checks that OpenSSL performs only in strict mode. Source: OpenSSL's `check_extensions`.
 fn check_strict(certificate: &Certificate) -> Result<(), &'static str> {
     let explicitly_allows = |usage| certificate.key_usage.is_some() && certificate.allows(usage);
     let signs_certificates = explicitly_allows(KeyCertSign);
+
+    // CA constraints and key usage.
     if certificate.is_ca() {
         if certificate.key_usage.is_none() {
             return Err("strict: a CA certificate in the chain has no keyUsage; recreate the CA with \
                         `openssl req -x509 ... -addext keyUsage=critical,keyCertSign`, \
                         or set ssl_exclude_verify_flags");
         }
-        if matches!(certificate.basic, Some((false, _))) {
+        if !certificate.has_critical_constraints {
             return Err("strict: the basicConstraints of a CA certificate in the chain are not critical");
         }
         if certificate.key_id.is_none() {
@@ -119,15 +133,19 @@ fn check_strict(certificate: &Certificate) -> Result<(), &'static str> {
     if certificate.path_length().is_some() && !(certificate.is_ca() && signs_certificates) {
         return Err("strict: a path length constraint requires CA:TRUE and keyCertSign");
     }
+
+    // Names.
     let names = certificate.alternative_names();
     let has_empty_subject = certificate.subject().is_empty();
     let needs_subject = certificate.is_ca() || explicitly_allows(CRLSign) || names.is_none();
-    if certificate.issuer().is_empty() || has_empty_subject && needs_subject {
+    if certificate.issuer().is_empty() || (has_empty_subject && needs_subject) {
         return Err("strict: a certificate in the chain has an empty subject or issuer");
     }
-    if names.is_some_and(|(names, critical)| names.is_empty() || has_empty_subject && !critical) {
+    if names.is_some_and(|names| names.is_empty || (has_empty_subject && !names.is_critical)) {
         return Err("strict: subjectAltName is empty, or is not critical although the subject is empty");
     }
+
+    // Consistency of the encoding.
     if !certificate.has_matching_algorithms() {
         return Err("strict: a certificate in the chain has mismatched signature algorithms");
     }
@@ -138,6 +156,8 @@ fn check_strict(certificate: &Certificate) -> Result<(), &'static str> {
 }
 
 fn check_authority_key_id(certificate: &Certificate) -> Result<(), &'static str> {
-    let is_named = certificate.authority.key_identifier.is_some();
-    if is_named { Ok(()) } else { Err("strict: a certificate in the chain has no authorityKeyIdentifier") }
+    if certificate.authority.key_identifier.is_none() {
+        return Err("strict: a certificate in the chain has no authorityKeyIdentifier");
+    }
+    Ok(())
 }
