@@ -133,7 +133,8 @@ fn watches_writability_only_on_demand() {
     far.read_exact(&mut [0; 5]).unwrap();
     assert!(!event_loop.is_readable_in(0));
     far.write_all(b"x").unwrap();
-    let (mut received, mut bytes) = (0, vec![0; LONG]);
+    let mut received = 0;
+    let mut bytes = vec![0; LONG];
     far.set_nonblocking(true).unwrap();
     while received < LONG {
         assert!(event_loop.is_readable_in(60));

@@ -43,7 +43,8 @@ fn explore(work: impl Fn() + Send + Sync + 'static) {
     // Run on a separate thread, because the main thread is never parked.
     let all = std::thread::spawn(move || {
         let work = Arc::new(work);
-        let (ranked, random) = (Arc::clone(&work), work);
+        let ranked = Arc::clone(&work);
+        let random = work;
         // Priority-based schedules can delay one thread for a long time, which random schedules rarely do.
         Runner::new(PctScheduler::new(3, SCHEDULES), config.clone()).run(move || ranked());
         Runner::new(RandomScheduler::new(SCHEDULES), config).run(move || random());
@@ -91,7 +92,8 @@ fn parked_thread_is_woken() {
 fn lost_wake_up_is_detected() {
     explore(|| {
         let waits = Arc::new(AtomicBool::new(false));
-        let (is_waiting, wake) = (Arc::clone(&waits), host_waker().unwrap());
+        let is_waiting = Arc::clone(&waits);
+        let wake = host_waker().unwrap();
         let careless = move || {
             if is_waiting.load(Ordering::SeqCst) {
                 wake();
@@ -107,9 +109,11 @@ fn lost_wake_up_is_detected() {
 #[test]
 fn concurrent_callers_get_own_results() {
     explore(|| {
-        let (driver, pool) = (Arc::default(), pool());
+        let driver = Arc::default();
+        let pool = pool();
         let work = |number| {
-            let (driver, pool) = (Arc::clone(&driver), Arc::clone(&pool));
+            let driver = Arc::clone(&driver);
+            let pool = Arc::clone(&pool);
             thread::spawn(move || call(&driver, &pool, number))
         };
         let callers: Vec<_> = (0..3).map(work).collect();
@@ -123,7 +127,8 @@ fn concurrent_callers_get_own_results() {
 #[test]
 fn driver_survives_concurrent_forks_and_calls() {
     explore(|| {
-        let (driver, pool) = (Arc::<Driver>::default(), pool());
+        let driver = Arc::<Driver>::default();
+        let pool = pool();
         let fork = || {
             let driver = Arc::clone(&driver);
             thread::spawn(move || {
@@ -145,7 +150,8 @@ fn driver_survives_concurrent_forks_and_calls() {
 #[test]
 fn call_during_fork_restarts_driver() {
     explore(|| {
-        let (driver, pool) = (Arc::<Driver>::default(), pool());
+        let driver = Arc::<Driver>::default();
+        let pool = pool();
         call(&driver, &pool, 1);
         driver.shut_down(LONG);
         let forking = Arc::clone(&driver);
@@ -195,7 +201,8 @@ fn connect(handle: &Handle) -> Connection {
 #[test]
 fn shared_connection_works_while_owner_is_idle() {
     explore(|| {
-        let (mut owner, mut sharer) = (pool().wake_session(), pool().wake_session());
+        let mut owner = pool().wake_session();
+        let mut sharer = pool().wake_session();
         let own = connect(owner.handle());
         let shared = own.downgrade().upgrade(sharer.handle()).unwrap();
         owner.handle().enable_remote_wake(None);
@@ -231,8 +238,10 @@ fn shared_connection_works_while_owner_is_idle() {
 #[test]
 fn readiness_during_read_is_not_lost() {
     explore(|| {
-        let ((near, far), session) = (socket_pair().unwrap(), pool().wake_session());
-        let (mut socket, far) = (Socket::new(Source::new(near), session.handle()), TcpStream::from(far));
+        let (near, far) = socket_pair().unwrap();
+        let session = pool().wake_session();
+        let mut socket = Socket::new(Source::new(near), session.handle());
+        let far = TcpStream::from(far);
         socket.source().socket().set_nonblocking(true).unwrap();
         let source = Arc::clone(socket.source());
         let reply = move || {

@@ -152,8 +152,8 @@ mod tests {
 
     #[test]
     fn address_families_are_interleaved() {
-        let (unreachable, mixed) =
-            (UnreachableAddresses::default(), addresses(&["[::1]:1", "[::2]:1", "1.1.1.1:1", "2.2.2.2:1"]));
+        let unreachable = UnreachableAddresses::default();
+        let mixed = addresses(&["[::1]:1", "[::2]:1", "1.1.1.1:1", "2.2.2.2:1"]);
         assert_eq!(unreachable.in_attempt_order(&mixed), addresses(&["[::1]:1", "1.1.1.1:1", "[::2]:1", "2.2.2.2:1"]));
         assert_eq!(unreachable.in_attempt_order(&mixed[2..]), mixed[2..]);
         assert_eq!(unreachable.in_attempt_order(&[]), []);
@@ -161,7 +161,8 @@ mod tests {
 
     #[test]
     fn dropping_attempt_does_not_block() {
-        let (unreachable, all) = (UnreachableAddresses::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1"]));
+        let unreachable = UnreachableAddresses::default();
+        let all = addresses(&["1.1.1.1:1", "2.2.2.2:1"]);
         let held = lock(&unreachable.0);
         drop(ConnectAttempt { address: all[0], unreachable: &unreachable, is_connected: false });
         drop(held);
@@ -170,7 +171,8 @@ mod tests {
 
     #[test]
     fn failed_address_is_last_until_it_connects() {
-        let (unreachable, all) = (UnreachableAddresses::default(), addresses(&["1.1.1.1:1", "2.2.2.2:1", "3.3.3.3:1"]));
+        let unreachable = UnreachableAddresses::default();
+        let all = addresses(&["1.1.1.1:1", "2.2.2.2:1", "3.3.3.3:1"]);
         let attempt = |index: usize, is_connected| {
             drop(ConnectAttempt { address: all[index], unreachable: &unreachable, is_connected })
         };

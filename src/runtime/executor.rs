@@ -496,7 +496,8 @@ mod tests {
     #[test]
     fn dropped_executor_does_not_leak() {
         let (mut executor, _) = executor();
-        let (shared, last) = (Arc::downgrade(&executor.handle.0), StartsAnother(executor.handle.clone()));
+        let shared = Arc::downgrade(&executor.handle.0);
+        let last = StartsAnother(executor.handle.clone());
         executor.handle.spawn(async move {
             std::future::pending::<()>().await;
             drop(last);

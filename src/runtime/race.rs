@@ -50,7 +50,8 @@ mod tests {
     /// Races attempts with the given results. An attempt of `None` never completes.
     fn run_race(attempts: Vec<Option<Result<u8, u8>>>) -> Option<Result<u8, u8>> {
         let mut executor = Executor::new(Arc::new(System::default()));
-        let (handle, (done, result)) = (executor.handle().clone(), mpsc::channel());
+        let handle = executor.handle().clone();
+        let (done, result) = mpsc::channel();
         executor.handle().spawn(async move {
             let attempt = |end: Option<Result<u8, u8>>| async move {
                 match end {

@@ -252,7 +252,8 @@ mod tests {
 
     /// Returns a socket, the peer's end, and the executor that watches the socket.
     fn connected() -> (Socket, TcpStream, Executor) {
-        let ((near, far), (executor, _)) = (os::socket_pair().unwrap(), executor());
+        let (near, far) = os::socket_pair().unwrap();
+        let (executor, _) = executor();
         let socket = Socket::new(Source::new(near), executor.handle());
         socket.source.socket.set_nonblocking(true).unwrap();
         (socket, far.into(), executor)

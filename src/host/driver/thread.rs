@@ -507,7 +507,8 @@ mod tests {
     fn lease(ttl_ms: u64, on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
         let (sender, events) = channel();
         let lock_state = LockState::new(vec![b"r".to_vec()], b"k".to_vec(), Arc::default());
-        let (now, ttl) = (BootClock.now(), Ttl { ms: ttl_ms, drift_ms: 2 });
+        let now = BootClock.now();
+        let ttl = Ttl { ms: ttl_ms, drift_ms: 2 };
         let mut state = Lease::new(ttl, ttl.expires_at(now));
         state.start_renewal(now, None);
         (Arc::new(SharedLease::new(Arc::new(lock_state), 1, state, Arc::new(Reporter { sender, on_renewal }))), events)
@@ -669,7 +670,8 @@ mod tests {
         renew(&driver, &lease);
         let (done, all_done) = channel();
         for _ in 0..4 {
-            let (driver, done) = (Arc::clone(&driver), done.clone());
+            let driver = Arc::clone(&driver);
+            let done = done.clone();
             thread::spawn(move || {
                 for _ in 0..50 {
                     driver.pause();

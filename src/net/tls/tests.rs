@@ -137,7 +137,8 @@ fn empty_trust_store_is_reported() {
 
 #[test]
 fn unknown_ca_is_rejected() {
-    let (ours, theirs) = (ca("ours"), ca("theirs"));
+    let ours = ca("ours");
+    let theirs = ca("theirs");
     for check_hostname in [true, false] {
         let settings = TlsSettings { check_hostname, ..trusting(&ours) };
         let error = rejection(&settings, "redis.test", server(&leaf(&theirs, &["redis.test"])));
@@ -147,7 +148,9 @@ fn unknown_ca_is_rejected() {
 
 #[test]
 fn loads_ca_from_file_directory_or_data() {
-    let (scratch, ca, other) = (Scratch::new(), ca("ours"), ca("other"));
+    let scratch = Scratch::new();
+    let other = ca("other");
+    let ca = ca("ours");
     let directory = scratch.0.join("directory");
     fs::create_dir(&directory).unwrap();
     fs::write(directory.join("README"), "no certificate").unwrap();
@@ -175,7 +178,10 @@ fn with_system_store(settings: TlsSettings, file: PathBuf) -> TlsSettings {
 
 #[test]
 fn custom_cas_extend_system_store() {
-    let (scratch, ours, theirs, unknown) = (Scratch::new(), ca("ours"), ca("theirs"), ca("unknown"));
+    let scratch = Scratch::new();
+    let ours = ca("ours");
+    let theirs = ca("theirs");
+    let unknown = ca("unknown");
     let tls = with_system_store(trusting(&ours), scratch.write("system.pem", theirs.pem()));
     for (ca, accepted) in [(&ours, true), (&theirs, true), (&unknown, false)] {
         let (client, _) = handshake(&tls, "redis.test", server(&leaf(ca, &["redis.test"])));
@@ -186,7 +192,8 @@ fn custom_cas_extend_system_store() {
 #[test]
 fn replaced_files_are_reloaded() {
     let scratch = Scratch::new();
-    let (system, file) = (scratch.write("system.pem", ca("first").pem()), scratch.write("ca.pem", ca("second").pem()));
+    let system = scratch.write("system.pem", ca("first").pem());
+    let file = scratch.write("ca.pem", ca("second").pem());
     let settings = TlsSettings { ca_file: Some(file.clone()), ..TlsSettings::default() };
     let tls = with_system_store(settings, system.clone());
     for path in [file, system] {
@@ -200,7 +207,8 @@ fn replaced_files_are_reloaded() {
 
 #[test]
 fn corrupted_file_fails_connection() {
-    let (scratch, ca) = (Scratch::new(), ca("ours"));
+    let scratch = Scratch::new();
+    let ca = ca("ours");
     let own = leaf(&ca, &["client.test"]);
     let tls = TlsSettings {
         ca_file: Some(scratch.write("ca.pem", ca.pem())),
@@ -255,7 +263,8 @@ fn self_signed(names: &[&str], year: i32) -> Leaf {
 
 #[test]
 fn trusted_self_signed_certificate_is_accepted() {
-    let (scratch, made) = (Scratch::new(), self_signed(&["redis.test"], 2999));
+    let scratch = Scratch::new();
+    let made = self_signed(&["redis.test"], 2999);
     let pem = made.certificate.pem();
     let file = Some(scratch.write("made.pem", &pem));
     let directory = scratch.write("00000000.0", &pem).parent().unwrap().to_owned();
@@ -277,7 +286,8 @@ fn self_signed_certificate_is_still_verified() {
         let ca_data = Some(leaf.certificate.pem().into_bytes());
         TlsSettings { check_hostname, ca_data, ..TlsSettings::default() }
     };
-    let (made, other) = (self_signed(&["redis.test"], 2999), self_signed(&["redis.test"], 2999));
+    let made = self_signed(&["redis.test"], 2999);
+    let other = self_signed(&["redis.test"], 2999);
     let expired = self_signed(&["redis.test"], 2001);
     for check_hostname in [true, false] {
         let error = rejection(&settings(&made, check_hostname), "redis.test", server(&other));
@@ -358,9 +368,11 @@ fn server_requiring_certificates(ca: &Ca) -> ServerConfig {
 
 #[test]
 fn client_certificate_is_presented() {
-    let (scratch, ca) = (Scratch::new(), ca("ours"));
+    let scratch = Scratch::new();
+    let ca = ca("ours");
     let own = leaf(&ca, &["client.test"]);
-    let (certificate, key) = (own.certificate.pem(), own.key.serialize_pem());
+    let certificate = own.certificate.pem();
+    let key = own.key.serialize_pem();
     let apart = scratch.write("client.pem", &certificate);
     let key_file = scratch.write("client.key", &key);
     let together = scratch.write("both.pem", key + &certificate);
@@ -403,7 +415,8 @@ fn malformed_ca_is_reported() {
 
 #[test]
 fn invalid_key_is_reported_but_not_leaked() {
-    let (scratch, ca) = (Scratch::new(), ca("ours"));
+    let scratch = Scratch::new();
+    let ca = ca("ours");
     let own = leaf(&ca, &["client.test"]);
     let cert_file = Some(scratch.write("client.pem", own.certificate.pem()));
     let one_line = own.key.serialize_pem().replace(['\r', '\n'], "");
@@ -438,7 +451,8 @@ fn debug_hides_ca_data() {
 fn transfers_data_and_drops_without_close_notify() {
     let ca = ca("ours");
     let (client, served) = handshake(&trusting(&ca), "redis.test", server(&leaf(&ca, &["redis.test"])));
-    let (mut client, mut served) = (client.unwrap(), served.unwrap());
+    let mut client = client.unwrap();
+    let mut served = served.unwrap();
     let mut buffer = [0; 4];
     run(client.write_all(b"PING")).unwrap();
     run(client.flush()).unwrap();
