@@ -172,7 +172,7 @@ pub fn host_waker() -> Option<HostWaker> {
     Some(Arc::new(move || thread.unpark()))
 }
 
-/// Waits like [`poll`], but never parks the thread. Calls `after_wait` after the wait, before marking the sources as ready.
+/// Waits like [`poll`], but never parks the thread. Calls `after_wait` before marking the sources as ready.
 pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, after_wait: impl FnOnce()) -> Result<bool, Errno> {
     let mut fds: Vec<PollFd<'_>> =
         sources.iter().map(|source| PollFd::new(source.socket(), interest(source))).collect();

@@ -174,7 +174,7 @@ mod tests {
         let unreachable = UnreachableAddresses::default();
         let all = addresses(&["1.1.1.1:1", "2.2.2.2:1", "3.3.3.3:1"]);
         let attempt = |index: usize, is_connected| {
-            drop(ConnectAttempt { address: all[index], unreachable: &unreachable, is_connected })
+            drop(ConnectAttempt { address: all[index], unreachable: &unreachable, is_connected });
         };
         attempt(0, false);
         attempt(1, true);

@@ -183,7 +183,9 @@ mod tests {
             let mut damaged = whole.clone();
             damaged[part(at)] = byte;
             if let Some(certificate) = Certificate::parse(&damaged) {
-                _ = (certificate.allows_server_auth(), certificate.allows_netscape_server(), certificate.is_self_signed());
+                _ = certificate.allows_server_auth();
+                _ = certificate.allows_netscape_server();
+                _ = certificate.is_self_signed();
             }
         }
     }
