@@ -94,7 +94,7 @@ pub enum Ownership {
 /// Combines the ownership on each master into the ownership on a `quorum`.
 #[must_use]
 pub fn ownership(masters: &[Ownership], quorum: usize) -> Ownership {
-    let count = |kind| masters.iter().filter(|&&shown| shown == kind).count();
+    let count = |kind| masters.iter().filter(|&&ownership| ownership == kind).count();
     match verdict(count(Ownership::Held), count(Ownership::Unknown), quorum) {
         Verdict::Granted => Ownership::Held,
         Verdict::Denied => Ownership::Lost,

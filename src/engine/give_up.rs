@@ -63,9 +63,11 @@ pub(super) fn log_if_outage(masters: &Masters, request: &Request, votes: &[Vote]
     let Some(&(first, _)) = failures.first() else { return };
     let logged = masters.iter().filter(|master| master.health().is_outage_logged()).count();
     let prevent_quorum = |count| !quorum::is_possible(masters.len(), count, request.quorum);
-    if !prevent_quorum(failures.len()) || prevent_quorum(logged) {
+    let is_new_outage = prevent_quorum(failures.len()) && !prevent_quorum(logged);
+    if !is_new_outage {
         return;
     }
+
     let mut causes = Vec::new();
     for (master, error) in failures {
         master.health().mark_outage_logged();

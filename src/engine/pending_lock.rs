@@ -1,5 +1,5 @@
 //! The commands that a [round](super::round) sends to each master: the `SET`, the fencing token proposal, and the
-//! release if the round fails. These requests may outlive the round, so they share an [`PendingLock`].
+//! release if the round fails. These requests may outlive the round, so they share a [`PendingLock`].
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -44,7 +44,7 @@ pub(super) struct RoundPlan<'a> {
     pub(super) stall_budget: Duration,
 }
 
-/// One attempt to set one lock value on all masters.
+/// The lock that one round requests from all masters.
 pub(super) struct PendingLock {
     pub(super) lock_state: Arc<LockState>,
     pub(super) ttl_ms: u64,
@@ -57,6 +57,7 @@ pub(super) struct PendingLock {
     state: Mutex<RoundState>,
 }
 
+/// What the round and its requests tell each other.
 struct RoundState {
     /// Set when the round is decided. No more masters are sent the `SET` after that.
     is_decided: bool,
@@ -67,31 +68,31 @@ struct RoundState {
 }
 
 impl PendingLock {
-    pub(super) fn new(
-        masters: &Masters,
-        request: &Request,
-        RoundPlan { resources, custom_key, waiting_since, .. }: RoundPlan<'_>,
-        highest_token: u64,
-    ) -> Self {
-        let handle = masters.handle();
-        let fresh_key =
-            || key::with_holder(&request.holder, || handle.effects().since_epoch(), &masters.generate_key());
-        let mut key = custom_key.map_or_else(fresh_key, <[u8]>::to_vec);
+    /// Generates the round's lock value and, with fencing, a token greater than `highest_token`. Sends nothing yet.
+    pub(super) fn new(masters: &Masters, request: &Request, plan: RoundPlan<'_>, highest_token: u64) -> Self {
+        let since_epoch = || masters.handle().effects().since_epoch();
+        let mut key = match plan.custom_key {
+            Some(custom_key) => custom_key.to_vec(),
+            None => key::with_holder(&request.holder, since_epoch, &masters.generate_key()),
+        };
         if request.target.is_shared() {
             key.extend(shared::SUFFIX);
         }
+
         let mut lock_state =
-            LockState::new(resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
-        if custom_key.is_some() {
+            LockState::new(plan.resources.to_vec(), key, Arc::clone(&request.script)).in_pool(masters.pool());
+        if plan.custom_key.is_some() {
             lock_state.has_custom_key = true;
+            // A custom value may have been used before, and a pending release of that lock would delete this one.
             masters.repair_queue.supersede(&lock_state);
         }
+
         Self {
             lock_state: Arc::new(lock_state),
             ttl_ms: request.ttl_ms,
             drift: Duration::from_millis(request.drift_ms),
-            proposal: request.fencing.then(|| fence::propose(highest_token, masters.handle().effects().since_epoch())),
-            waiting_since: waiting_since.filter(|_| request.target.yields_to_writers()),
+            proposal: request.fencing.then(|| fence::propose(highest_token, since_epoch())),
+            waiting_since: plan.waiting_since.filter(|_| request.target.yields_to_writers()),
             handle: masters.handle().clone(),
             state: Mutex::new(RoundState {
                 is_decided: false,
@@ -115,16 +116,23 @@ impl PendingLock {
             for_all_resources(&self.lock_state.resources, |resource| self.request_resource(resource, master, index))
                 .await?;
         let is_granted = replies.iter().all(|(grant, _)| *grant == Grant::Granted);
-        // A server that cannot write rejects `SET NX` even if the key exists.
+
+        // A server that cannot write rejects `SET NX` even if the key exists, so any vote on a `SET` shows that writes
+        // work. A script can refuse the lock without writing.
         if is_granted || !self.uses_script() {
             master.health().record_vote();
         } else {
             master.health().record_read_only_vote();
         }
-        if is_granted && !self.lock_state.apply_at(index, MasterEvent::Granted) {
-            return Err(Error::Withdrawn);
+
+        if is_granted {
+            let is_recorded = self.lock_state.apply_at(index, MasterEvent::Granted);
+            if !is_recorded {
+                return Err(Error::Withdrawn);
+            }
+            lock(&self.state).granted.push(index);
         }
-        lock(&self.state).granted.extend(is_granted.then_some(index));
+
         Ok((is_granted.into(), replies.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
     }
 
@@ -160,9 +168,9 @@ impl PendingLock {
     /// Requests one resource from one master.
     async fn request_resource(&self, resource: &[u8], master: &Master, index: usize) -> Result<FencedGrant, Error> {
         let still_needed = || self.is_still_needed(master);
-        let exchange = |connection| self.send(connection, resource, master, index);
+        let send = |connection| self.send(connection, resource, master, index);
         let replication = master.replication();
-        let exchange = |connection| replication.track(connection, exchange);
+        let exchange = |connection| replication.track(connection, send);
         let response = loop {
             match master.call(Purpose::Acquire, resource, exchange, still_needed).await {
                 // A multi-key script cannot run during slot migration. Retry; to the round, the master just looks slow.
@@ -174,9 +182,13 @@ impl PendingLock {
                 response => break response,
             }
         };
+
+        // The vote of a quarantined master does not count.
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
         lock(&self.state).has_replied[index] = true;
-        if let (Ok(_), Some(error)) = (&response.reply, master.quarantine()) {
+        if let Some(error) = master.quarantine()
+            && response.reply.is_ok()
+        {
             return Err(error); // this reply revealed the quarantine
         }
         match response.reply.map_err(|reply| acquire_error(reply, self.lock_state.mode, self.proposal))? {
@@ -193,12 +205,16 @@ impl PendingLock {
         masters.iter().enumerate().map(|(index, master)| Err(self.explain_missing_vote(master, index))).collect()
     }
 
-    /// Returns the master's last failure if there is one, [`Error::Timeout`] if this attempt is waiting for the master,
+    /// Returns the master's last failure if there is one, [`Error::Timeout`] if this round is waiting for the master,
     /// and [`Error::NotAwaited`] otherwise.
     fn explain_missing_vote(&self, master: &Master, index: usize) -> Error {
         let was_contacted = self.lock_state.at(index).was_sent() || master.is_connecting();
         let is_overdue = was_contacted && !lock(&self.state).has_replied[index];
-        master.failure().unwrap_or(if is_overdue { Error::Timeout } else { Error::NotAwaited })
+        match master.failure() {
+            Some(error) => error,
+            None if is_overdue => Error::Timeout,
+            None => Error::NotAwaited,
+        }
     }
 
     /// Adds to `votes` the grants that arrived after a refusal decided the round. Such grants reveal a split vote.
@@ -218,19 +234,21 @@ impl PendingLock {
     /// Proposes a new fencing token to one master, and returns whether the master accepted it for every resource.
     pub(super) async fn propose(self: Arc<Self>, master: Arc<Master>, token: u64) -> Result<bool, Error> {
         let replies =
-            for_all_resources(&self.lock_state.resources, |resource| self.propose_for(resource, &master, token));
-        Ok(replies.await?.iter().all(|reply| reply.accepted))
+            for_all_resources(&self.lock_state.resources, |resource| self.propose_for(resource, &master, token))
+                .await?;
+        Ok(replies.iter().all(|reply| reply.accepted))
     }
 
     /// Proposes the token for one resource. With `min_replicas`, the reply counts only once the write is replicated.
     async fn propose_for(&self, resource: &[u8], master: &Master, token: u64) -> Result<Reply, Error> {
         let call = fence::Invocation::bump(resource, &self.lock_state.key, self.ttl_ms, token);
-        let exchange = |connection| run_fencing(connection, |tagged| call.command(tagged), None, || true);
+        let send = |connection| run_fencing(connection, |tagged| call.command(tagged), None, || true);
         let replication = master.replication();
-        let exchange = |connection| replication.track(connection, exchange);
+        let exchange = |connection| replication.track(connection, send);
         let response = master.call(Purpose::Query, resource, exchange, || true).await?;
         let reply = response.reply.map_err(fence::failure_reason)?;
-        replication.confirm().await.map(|()| reply)
+        replication.confirm().await?;
+        Ok(reply)
     }
 
     /// Returns whether a quorum has accepted the proposed token, or no longer can.
@@ -248,7 +266,8 @@ impl PendingLock {
     /// before its connection dropped.
     async fn check_own_value(&self, resource: &[u8], master: &Master) -> Vote {
         let exchange = |connection| has_resource(connection, &self.lock_state, resource);
-        let is_ours = master.call(Purpose::Query, resource, exchange, || true).await?.reply.unwrap_or(false);
+        let response = master.call(Purpose::Query, resource, exchange, || true).await?;
+        let is_ours = response.reply.unwrap_or(false);
         // Only the dropped connection could have confirmed that the write was replicated.
         if is_ours && master.replication().is_required() { Err(Error::Closed) } else { Ok(is_ours.into()) }
     }
@@ -321,7 +340,8 @@ mod tests {
     #[test]
     fn master_without_lock_needs_repair() {
         let (session, _) = session();
-        let (resources, now) = (&[b"r".to_vec()], session.masters.handle().now());
+        let resources = &[b"r".to_vec()];
+        let now = session.masters.handle().now();
         let plan = RoundPlan {
             resources,
             custom_key: None,
@@ -338,10 +358,10 @@ mod tests {
             Err(Error::NotAwaited),
             Err(Error::Unfenced("no scripts".into())),
         ];
-        assert!(
-            [0, 1, 2, 4].iter().all(|&master| pending_lock.lock_state.apply_at(master, MasterEvent::Sent))
-                && pending_lock.lock_state.apply_at(0, MasterEvent::Granted)
-        );
+        for master in [0, 1, 2, 4] {
+            assert!(pending_lock.lock_state.apply_at(master, MasterEvent::Sent));
+        }
+        assert!(pending_lock.lock_state.apply_at(0, MasterEvent::Granted));
         let missing: Vec<_> =
             pending_lock.backfills(&votes, now, None).iter().map(|backfill| backfill.master).collect();
         assert_eq!(missing, [1, 3], "the reply from master 2 is still outstanding");

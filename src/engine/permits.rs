@@ -40,54 +40,78 @@ pub(super) async fn choose(masters: &Masters, request: &Request, attempted: &[us
     }
 }
 
-/// Reads `permits` in one round trip and returns the best candidate. Waits only for a quorum, because the following
-/// round covers the other masters and detects an outage.
+/// Returns the best candidate among `permits`: one that was not `attempted` if possible, and held on the fewest masters.
 async fn choose_among(masters: &Masters, request: &Request, permits: &[usize], attempted: &[usize]) -> Option<usize> {
+    let replies = read_on_quorum(masters, request, permits).await;
+    let refusals = |index: usize| replies.iter().flatten().filter(|held| held[index]).count();
+
+    let candidates =
+        (0..permits.len()).filter(|&index| quorum::is_possible(masters.len(), refusals(index), request.quorum));
+    let best = candidates.min_by_key(|&index| (attempted.contains(&permits[index]), refusals(index)))?;
+    Some(permits[best])
+}
+
+/// Reads `permits` in one round trip, and returns for each master which of them are held. Waits only for a quorum,
+/// because the following round covers the other masters and detects an outage.
+async fn read_on_quorum(masters: &Masters, request: &Request, permits: &[usize]) -> Vec<Result<Vec<bool>, Error>> {
     let names: Arc<[_]> = permits.iter().map(|&permit| request.target.permits()[permit].clone()).collect();
     let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
     let read = |index: usize| read_held(Arc::clone(&masters[index]), Arc::clone(&names), masters.handle().clone());
+
     let needs_suspects = masters.needs_suspects(request.quorum);
     let (first, suspects): (Vec<_>, Vec<_>) =
         (0..masters.len()).partition(|&index| needs_suspects || masters[index].is_healthy());
     for index in first {
         fanout.push(index, read(index));
     }
+
     // A healthy master may have just failed, and the suspect masters may have recovered.
-    if !suspects.is_empty() && masters.handle().timeout_while_driven(HEDGE_DELAY, pin!(fanout.decide())).await.is_none()
-    {
-        for index in suspects {
-            fanout.push(index, read(index));
+    if !suspects.is_empty() {
+        let verdict = masters.handle().timeout_while_driven(HEDGE_DELAY, pin!(fanout.decide())).await;
+        if verdict.is_none() {
+            for index in suspects {
+                fanout.push(index, read(index));
+            }
         }
     }
     fanout.decide().await;
-    let refusals = |place: usize| fanout.replies.iter().flatten().filter(|held| held[place]).count();
-    let all = permits.iter().enumerate().map(|(place, &permit)| (permit, refusals(place)));
-    let open = all.filter(|&(_, refusals)| quorum::is_possible(masters.len(), refusals, request.quorum));
-    open.min_by_key(|(permit, refusals)| (attempted.contains(permit), *refusals)).map(|(permit, _)| permit)
+    fanout.replies
 }
 
 /// Returns whether each name is held on this master. In a cluster, a name counts as held if its shard does not respond.
 async fn read_held(master: Arc<Master>, names: Arc<[Vec<u8>]>, handle: Handle) -> Result<Vec<bool>, Error> {
-    let (start, keys): (_, Vec<&[u8]>) = (handle.now(), names.iter().map(Vec::as_slice).collect());
+    let start = handle.now();
+    let keys: Vec<&[u8]> = names.iter().map(Vec::as_slice).collect();
     if let Some(statuses) = read::batch_status(&master, &keys, Tracking::Off).await? {
         return Ok(statuses.iter().map(|status| status.exists).collect());
     }
-    let mut failure = None;
+
+    // Without `MGET`, read the keys individually.
     let read = |(index, key)| read::status(&master, key, Tracking::Off, &handle).map(move |status| (index, status));
-    let mut statuses =
-        stream::iter(keys.iter().copied().enumerate().map(read).collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENCY);
+    let reads: Vec<_> = keys.iter().copied().enumerate().map(read).collect();
+    let mut statuses = stream::iter(reads).buffer_unordered(MAX_CONCURRENCY);
+
     let mut held = vec![true; keys.len()];
-    let mut end = handle.sleep(Duration::MAX);
-    while let Either::Left((Some((index, status)), _)) = select(statuses.next(), &mut end).await {
+    let mut has_free_permit = false;
+    let mut failure = None;
+    let mut timeout = handle.sleep(Duration::MAX);
+    while let Either::Left((Some((index, status)), _)) = select(statuses.next(), &mut timeout).await {
         match status {
-            Ok(status) if !status.exists && master.is_cluster() && !held.contains(&false) => {
-                // A free permit was found. Wait for the other shards only as long as this reply took.
+            Ok(status) if status.exists => {}
+            Ok(_) => {
+                // After the first free permit, wait for the other shards only as long as this reply took.
+                if master.is_cluster() && !has_free_permit {
+                    timeout = handle.sleep(handle.now().since(start));
+                }
                 held[index] = false;
-                end = handle.sleep(handle.now().since(start));
+                has_free_permit = true;
             }
-            Ok(status) => held[index] = status.exists,
             Err(error) => failure = Some(error),
         }
     }
-    failure.filter(|_| !held.contains(&false)).map_or(Ok(held), Err)
+
+    match failure {
+        Some(error) if !has_free_permit => Err(error),
+        _ => Ok(held),
+    }
 }
