@@ -40,7 +40,8 @@ pub(super) async fn choose(masters: &Masters, request: &Request, attempted: &[us
     }
 }
 
-/// Returns the best candidate among `permits`: one that was not `attempted` if possible, and held on the fewest masters.
+/// Returns the best candidate among `permits`: one that was not `attempted` if possible, and held on the fewest
+/// masters.
 async fn choose_among(masters: &Masters, request: &Request, permits: &[usize], attempted: &[usize]) -> Option<usize> {
     let replies = read_on_quorum(masters, request, permits).await;
     let refusals = |index: usize| replies.iter().flatten().filter(|held| held[index]).count();

@@ -51,7 +51,8 @@ impl Call {
         for failed_attempts in 1..=attempts {
             let is_last = failed_attempts == attempts;
 
-            // Each delay makes up for the jitter of the previous one, so that the total time stays the same.
+            // Sleep even after the last attempt, as redlock-py does. Each delay makes up for the jitter of the previous
+            // one, so that the total time stays the same.
             let next_delay = if is_last { Duration::ZERO } else { delay };
             let jitter = self.jitter(masters, next_delay);
             let retry_at = masters.handle().now().after(delay).after(jitter).before(previous_jitter);
