@@ -108,8 +108,8 @@ pub struct MasterState {
     /// Set while the lock is known never to have been sent to this master. Cleared by `Sent`.
     is_untouched: bool,
     /// The number of unanswered acquire commands, across all sessions.
-    unanswered: usize,
-    /// Whether the read before the release found the lock. `None` until that read is answered, and after `Demoted`.
+    pending_acquires: usize,
+    /// Whether the read before the release found the lock. `None` until the reply arrives, and after `Demoted`.
     read: Option<bool>,
     presence: Presence,
     decision: Option<Decision>,
@@ -142,7 +142,9 @@ enum Presence {
 /// out the other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {
+    /// An extension came first, so the lock must not be withdrawn.
     ReliedOn,
+    /// The withdrawal came first, so this master must not count toward a quorum.
     Withdrawn,
 }
 
@@ -151,7 +153,7 @@ enum Decision {
 pub enum MasterEvent {
     /// An acquire command is about to be sent. Rejected if the lock is lost or a release has begun.
     Sent,
-    /// An acquire command was answered, or never will be.
+    /// The reply to an acquire command arrived, or never will.
     Completed,
     /// The master granted the lock. Rejected after `Withdrawn`.
     Granted,
@@ -192,14 +194,14 @@ pub enum DeleteResult {
 #[derive(Debug, Clone, Copy, Default)]
 struct Deletion {
     /// The number of releases in flight.
-    open: usize,
+    in_flight: usize,
     /// The greatest result so far. `None` until the first release finishes.
     result: Option<DeleteResult>,
 }
 
 impl Deletion {
     const fn is_sent(&self) -> bool {
-        self.open > 0 || self.result.is_some()
+        self.in_flight > 0 || self.result.is_some()
     }
 
     fn was_found(&self) -> bool {
@@ -209,7 +211,7 @@ impl Deletion {
     /// Returns whether the resource was already gone. A release that finds nothing proves a loss only if no other
     /// release can have deleted the resource.
     fn was_gone(&self) -> bool {
-        self.result == Some(DeleteResult::Absent) && self.open == 0
+        self.result == Some(DeleteResult::Absent) && self.in_flight == 0
     }
 }
 
@@ -224,9 +226,17 @@ struct State {
 }
 
 impl State {
-    fn master(&mut self, index: usize) -> (&mut MasterState, &mut Status) {
-        self.masters.resize(self.masters.len().max(index + 1), self.initial);
-        (&mut self.masters[index], &mut self.status)
+    /// Grows `masters` so that `index` is valid.
+    fn ensure_master(&mut self, index: usize) {
+        if self.masters.len() <= index {
+            self.masters.resize(index + 1, self.initial);
+        }
+    }
+
+    /// Applies an event to one master. Returns `false` if the event is rejected.
+    fn apply_at(&mut self, index: usize, event: MasterEvent) -> bool {
+        self.ensure_master(index);
+        self.masters[index].transition(event, &mut self.status)
     }
 }
 
@@ -291,7 +301,7 @@ impl MasterState {
     /// so, a command from this session could overtake the other session's.
     #[must_use]
     pub const fn is_pending_elsewhere(&self, own: usize) -> bool {
-        self.unanswered > own
+        self.pending_acquires > own
     }
 
     /// Returns whether a release might still find the lock on the master.
@@ -332,7 +342,7 @@ impl MasterState {
     /// Returns whether `event` is valid in the current state. An invalid event is a bug in the engine.
     fn is_legal(&self, event: MasterEvent, status: &Status) -> bool {
         match event {
-            MasterEvent::Completed => self.unanswered > 0,
+            MasterEvent::Completed => self.pending_acquires > 0,
             MasterEvent::Granted => !self.is_untouched,
             MasterEvent::RepairEnded(need) => self.queued_repairs[need as usize],
             MasterEvent::Released => status.is_over(),
@@ -340,22 +350,26 @@ impl MasterState {
         }
     }
 
+    /// Applies `event`. Returns `false` if the event is rejected.
     fn transition(&mut self, event: MasterEvent, status: &mut Status) -> bool {
         debug_assert!(self.is_legal(event, status), "{event:?} in {self:?}, {status:?}");
         match event {
             MasterEvent::Sent if status.is_over() => return false,
             MasterEvent::Sent => {
                 self.is_untouched = false;
-                self.unanswered += 1;
+                self.pending_acquires += 1;
             }
-            MasterEvent::Completed => self.unanswered -= 1,
+            MasterEvent::Completed => self.pending_acquires -= 1,
             MasterEvent::Granted if self.is_withdrawn() => return false,
             MasterEvent::Granted | MasterEvent::Found => self.presence = Presence::Present,
             MasterEvent::Extended => {
                 self.presence = Presence::Present;
-                return *self.decision.get_or_insert(Decision::ReliedOn) == Decision::ReliedOn;
+                if self.is_withdrawn() {
+                    return false;
+                }
+                self.decision = Some(Decision::ReliedOn);
             }
-            MasterEvent::Withdrawn if self.decision == Some(Decision::ReliedOn) => return false,
+            MasterEvent::Withdrawn if self.is_relied_on() => return false,
             MasterEvent::Withdrawn => {
                 self.decision = Some(Decision::Withdrawn);
                 status.has_withdrawal = !status.is_releasing();
@@ -363,11 +377,12 @@ impl MasterState {
             MasterEvent::Unconfirmed => self.presence = Presence::Unknown,
             MasterEvent::Missing => {
                 self.presence = Presence::Unknown;
-                self.decision.take_if(|decision| *decision == Decision::ReliedOn);
+                if self.is_relied_on() {
+                    self.decision = None;
+                }
             }
-            MasterEvent::RepairQueued(need) => {
-                return !std::mem::replace(&mut self.queued_repairs[need as usize], true);
-            }
+            MasterEvent::RepairQueued(need) if self.queued_repairs[need as usize] => return false,
+            MasterEvent::RepairQueued(need) => self.queued_repairs[need as usize] = true,
             MasterEvent::RepairEnded(need) => self.queued_repairs[need as usize] = false,
             MasterEvent::Demoted => self.read = None,
             MasterEvent::Released => self.presence = Presence::Released,
@@ -430,7 +445,7 @@ impl LockState {
     #[must_use]
     pub fn is_same_lock(&self, other: &Self) -> bool {
         // Compare the resources last, because there may be thousands.
-        std::ptr::eq(self, other) || self.key == other.key && self.resources == other.resources
+        std::ptr::eq(self, other) || (self.key == other.key && self.resources == other.resources)
     }
 
     /// Returns whether releasing one of the two locks would also release a resource of the other.
@@ -439,11 +454,13 @@ impl LockState {
         self.key == other.key && self.resources.iter().any(|resource| other.resources.contains(resource))
     }
 
-    /// Builds the command that releases `resource`. Uses `way`, unless the lock's mode or `min_hold` requires a script.
+    /// Builds the command that releases `resource`. Uses `method`, unless the lock's mode or `min_hold` requires a
+    /// script.
     #[must_use]
-    pub fn release_command(&self, way: CompareAndDelete, resource: &[u8], now: Instant) -> redis::Cmd {
-        let own = self.mode.release(resource, &self.key, self.status().min_hold_left_ms(now));
-        own.unwrap_or_else(|| way.release(&self.script, resource, &self.key))
+    pub fn release_command(&self, method: CompareAndDelete, resource: &[u8], now: Instant) -> redis::Cmd {
+        let min_hold_left_ms = self.status().min_hold_left_ms(now);
+        let special_command = self.mode.release(resource, &self.key, min_hold_left_ms);
+        special_command.unwrap_or_else(|| method.release(&self.script, resource, &self.key))
     }
 
     /// Returns a snapshot of the lock's overall state.
@@ -466,11 +483,7 @@ impl LockState {
 
     /// Applies an event to the state of one master. Returns `false` if the event is rejected.
     pub fn apply_at(&self, master: usize, event: MasterEvent) -> bool {
-        let is_accepted = {
-            let mut state = lock(&self.state);
-            let (at, status) = state.master(master);
-            at.transition(event, status)
-        };
+        let is_accepted = lock(&self.state).apply_at(master, event);
         if matches!(event, MasterEvent::Released) {
             self.release_progress.notify_waiters();
         }
@@ -481,21 +494,23 @@ impl LockState {
     fn with_deletions<T>(&self, master: usize, work: impl FnOnce(&mut MasterState, &mut [Deletion]) -> T) -> T {
         let state = &mut *lock(&self.state);
         let range = master * self.resources.len()..(master + 1) * self.resources.len();
-        state.master(master);
-        state.deletions.resize(state.deletions.len().max(range.end), Deletion::default());
+        state.ensure_master(master);
+        if state.deletions.len() < range.end {
+            state.deletions.resize(range.end, Deletion::default());
+        }
         work(&mut state.masters[master], &mut state.deletions[range])
     }
 
     /// Records that the release of the resource with this index is about to be sent to a master.
     pub fn begin_delete(&self, master: usize, resource: usize) {
-        self.with_deletions(master, |_, deletions| deletions[resource].open += 1);
+        self.with_deletions(master, |_, deletions| deletions[resource].in_flight += 1);
     }
 
     /// Records the result of a release that was registered with [`Self::begin_delete`].
     pub fn end_delete(&self, master: usize, resource: usize, result: DeleteResult) {
         self.with_deletions(master, |_, deletions| {
             let deletion = &mut deletions[resource];
-            deletion.open -= 1;
+            deletion.in_flight -= 1;
             deletion.result = deletion.result.max(Some(result));
         });
         self.release_progress.notify_waiters();
@@ -503,10 +518,10 @@ impl LockState {
 
     /// Records the result of the read before a release. A missing lock is ignored if a release has been sent to that
     /// master in the meantime.
-    pub fn record_read(&self, master: usize, has_it: bool) {
-        self.with_deletions(master, |at, deletions| {
-            if has_it || !deletions.iter().any(Deletion::is_sent) {
-                at.read = at.read.max(Some(has_it));
+    pub fn record_read(&self, master: usize, is_present: bool) {
+        self.with_deletions(master, |state, deletions| {
+            if is_present || !deletions.iter().any(Deletion::is_sent) {
+                state.read = state.read.max(Some(is_present)); // `Some(true)` is never overwritten
             }
         });
     }
@@ -514,38 +529,43 @@ impl LockState {
     /// Returns whether a release of every resource has been sent to `master`, by any session.
     #[must_use]
     pub fn is_release_sent(&self, master: usize) -> bool {
+        // The resources are sent in order, so searching from the end finds an unsent one immediately.
         self.with_deletions(master, |_, deletions| deletions.iter().rev().all(Deletion::is_sent))
     }
 
     /// Returns whether any session is waiting for `master` to reply to a release.
     #[must_use]
     pub fn is_deleting(&self, master: usize) -> bool {
-        self.with_deletions(master, |_, deletions| deletions.iter().any(|deletion| deletion.open > 0))
+        self.with_deletions(master, |_, deletions| deletions.iter().any(|deletion| deletion.in_flight > 0))
     }
 
     /// Returns the combined reply of `master` to all sessions' releases, or `None` if the release is unconfirmed.
     #[must_use]
     pub fn release_reply(&self, master: usize) -> Option<Release> {
-        self.with_deletions(master, |at, deletions| {
+        self.with_deletions(master, |state, deletions| {
+            if !state.is_released() {
+                return None;
+            }
             let was_found = deletions.iter().all(Deletion::was_found);
-            at.is_released().then_some(if was_found { Release::Released } else { Release::Absent })
+            Some(if was_found { Release::Released } else { Release::Absent })
         })
     }
 
     /// Returns how many masters have confirmed the release.
     #[must_use]
     pub fn released_masters(&self) -> usize {
-        lock(&self.state).masters.iter().filter(|at| at.is_released()).count()
+        lock(&self.state).masters.iter().filter(|state| state.is_released()).count()
     }
 
     /// Returns whether a `quorum` of the `masters` had the lock until the release, according to the replies so far.
     #[must_use]
     pub fn ownership(&self, masters: usize, quorum: usize) -> Ownership {
-        let shown = (0..masters).map(|master| self.with_deletions(master, |at, deletions| at.ownership(deletions)));
-        quorum::ownership(&shown.collect::<Vec<_>>(), quorum)
+        let ownership_on = |master| self.with_deletions(master, |state, deletions| state.ownership(deletions));
+        let per_master: Vec<_> = (0..masters).map(ownership_on).collect();
+        quorum::ownership(&per_master, quorum)
     }
 
-    /// Waits until a release in any session is answered or abandoned.
+    /// Waits until a release in any session gets a reply or is abandoned.
     pub async fn release_progress(&self) {
         self.release_progress.notified().await;
     }
@@ -604,7 +624,8 @@ mod tests {
     #[test]
     fn tracks_commands_sent_per_master() {
         let lock_state = after(&[Sent, Sent, Completed]);
-        let states = [0, 1, 2].map(|master| (lock_state.at(master).is_untouched, lock_state.at(master).unanswered));
+        let states =
+            [0, 1, 2].map(|master| (lock_state.at(master).is_untouched, lock_state.at(master).pending_acquires));
         assert_eq!(states, [(true, 0), (false, 1), (true, 0)]);
         assert!(!LockState::from_value(Vec::new(), Vec::new(), Arc::default()).at(0).is_untouched);
     }
@@ -646,7 +667,7 @@ mod tests {
 
     #[test]
     fn read_decides_ownership_unless_raced_or_demoted() {
-        for (is_deleting, has_it, is_demoted, expected) in [
+        for (is_deleting, is_present, is_demoted, expected) in [
             (false, true, false, Ownership::Held),
             (false, false, false, Ownership::Lost),
             (true, true, false, Ownership::Held),
@@ -657,11 +678,11 @@ mod tests {
             if is_deleting {
                 lock_state.begin_delete(0, 0);
             }
-            lock_state.record_read(0, has_it);
+            lock_state.record_read(0, is_present);
             if is_demoted {
                 lock_state.apply_at(0, Demoted);
             }
-            assert_eq!(lock_state.ownership(1, 1), expected, "{is_deleting} {has_it} {is_demoted}");
+            assert_eq!(lock_state.ownership(1, 1), expected, "{is_deleting} {is_present} {is_demoted}");
         }
     }
 
