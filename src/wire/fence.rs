@@ -83,21 +83,28 @@ impl Ballot {
     /// Tallies the `replies` to a `proposal`. `open` is the number of masters that may still accept.
     #[must_use]
     pub fn count(proposal: u64, replies: impl Iterator<Item = Reply> + Clone, open: usize, quorum: usize) -> Self {
-        let verdict = quorum::verdict(replies.clone().filter(|reply| reply.accepted).count(), open, quorum);
-        let highest = |token: u64, reply: Reply| token.max(reply.fence);
-        let next = replies.clone().filter(|reply| reply.granted).fold(proposal, highest).saturating_add(1);
-        let token = if verdict == Verdict::Granted { proposal } else { next };
-        Self { verdict, token, highest_seen: replies.fold(proposal, highest) }
+        let accepted = replies.clone().filter(|reply| reply.accepted).count();
+        let verdict = quorum::verdict(accepted, open, quorum);
+
+        let token = if verdict == Verdict::Granted {
+            proposal
+        } else {
+            let granted = replies.clone().filter(|reply| reply.granted);
+            let highest_granted = granted.map(|reply| reply.fence).fold(proposal, u64::max);
+            highest_granted.saturating_add(1)
+        };
+        let highest_seen = replies.map(|reply| reply.fence).fold(proposal, u64::max);
+        Self { verdict, token, highest_seen }
     }
 }
 
 /// Parses the reply to either fencing script.
 pub fn parse_reply(reply: Value) -> Result<Reply, Error> {
-    match reply {
-        Value::Array(items) => parse(&items),
+    let parsed = match reply {
+        Value::Array(items) => parse_fields(&items),
         _ => None,
-    }
-    .ok_or_else(|| Error::unusable_reply(&"unexpected reply to a fencing script"))
+    };
+    parsed.ok_or_else(|| Error::unusable_reply(&"unexpected reply to a fencing script"))
 }
 
 /// Converts a bad reply to a fencing script into an error, which is [`Error::Unfenced`] if the master cannot run the
@@ -105,12 +112,14 @@ pub fn parse_reply(reply: Value) -> Result<Reply, Error> {
 #[must_use]
 pub fn failure_reason(reply: BadReply) -> Error {
     match reply {
-        BadReply::Refused(error) if runs_no_scripts(&error) => Error::Unfenced(Error::from(error).to_string().into()),
+        BadReply::Refused(error) if cannot_run_scripts(&error) => {
+            Error::Unfenced(Error::from(error).to_string().into())
+        }
         other => other.into(),
     }
 }
 
-fn parse(items: &[Value]) -> Option<Reply> {
+fn parse_fields(items: &[Value]) -> Option<Reply> {
     let [Value::Int(granted), Value::Int(accepted), Value::BulkString(fence)] = items else { return None };
     let fence = std::str::from_utf8(fence).ok()?.parse().ok()?;
     Some(Reply { granted: *granted == 1, accepted: *accepted == 1, fence })
@@ -118,12 +127,12 @@ fn parse(items: &[Value]) -> Option<Reply> {
 
 /// Returns whether the server, as configured, can never run the scripts: the command is unknown, or the user lacks an
 /// ACL permission. Servers report the latter in three different ways.
-pub(super) fn runs_no_scripts(error: &ServerError) -> bool {
-    let says = |words| error.details().is_some_and(|details| details.contains(words));
+pub(super) fn cannot_run_scripts(error: &ServerError) -> bool {
+    let details_contain = |words| error.details().is_some_and(|details| details.contains(words));
     error.code() == "NOPERM"
         || is_unknown_command(error)
-        || says("user executing the script")
-        || says("ACL failure in script")
+        || details_contain("user executing the script")
+        || details_contain("ACL failure in script")
 }
 
 /// One call to a fencing script.
@@ -153,7 +162,7 @@ impl<'a> Invocation<'a> {
     /// requires both keys to be in the same slot.
     #[must_use]
     pub fn command(&self, tagged: bool) -> Cmd {
-        let fence = fence_of(self.resource, tagged);
+        let fence = fence_key(self.resource, tagged);
         cmd("EVAL").arg(self.script).arg(2).arg(self.resource).arg(fence).arg(&self.arguments).take()
     }
 }
@@ -164,7 +173,7 @@ fn decimal(number: u64) -> Vec<u8> {
 
 /// Returns the fence key for `resource`. The lock name is the prefix, so that one ACL key pattern covers both keys. In
 /// a cluster, a lock name without a hash tag becomes the fence key's hash tag.
-fn fence_of(resource: &[u8], tagged: bool) -> Vec<u8> {
+fn fence_key(resource: &[u8], tagged: bool) -> Vec<u8> {
     let plain = [resource, b"::rlfence"].concat();
     // Keep the plain key if it already maps to the lock's slot: a new connection would use that key without ever
     // switching to a tag.

@@ -64,7 +64,8 @@ impl Mode {
     #[must_use]
     pub fn release(self, resource: &[u8], key: &[u8], min_hold_left_ms: u64) -> Option<Cmd> {
         match self {
-            Self::Exclusive => (min_hold_left_ms > 0).then(|| script::shorten(resource, key, min_hold_left_ms)),
+            Self::Exclusive if min_hold_left_ms == 0 => None,
+            Self::Exclusive => Some(script::shorten(resource, key, min_hold_left_ms)),
             Self::Shared => Some(Action::Leave.command(resource, key, 0, None)),
         }
     }
