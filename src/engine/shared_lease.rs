@@ -17,6 +17,7 @@ use tokio::sync::SetOnce;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::release::{self, Subject};
+use crate::engine::repair::FirstAttempt;
 use crate::engine::{extend, inspect};
 use crate::error::Error;
 use crate::lease::{Lease, Reason, Step, Ttl};
@@ -226,7 +227,8 @@ impl SharedLease {
         if self.wait_for_release(masters.handle(), due).await || self.is_release_sent(masters) {
             self.wait_for_release(masters.handle(), due.after(RELEASE_TIMEOUT)).await;
             if !self.is_release_confirmed() {
-                (0..masters.len()).for_each(|index| masters.enqueue_release(&self.lock_state, index, true));
+                (0..masters.len())
+                    .for_each(|index| masters.enqueue_release(&self.lock_state, index, FirstAttempt::Sent));
             }
         } else if masters.has_delegated() {
             self.listener.on_release_due();
