@@ -4,13 +4,11 @@
 //! One session may renew a lease while others extend or release it. The order does not matter, because an extension
 //! never shortens a lock or sets a key.
 
-use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::{Either, select};
 use futures_util::task::AtomicWaker;
 use tokio::sync::SetOnce;
 
@@ -29,7 +27,7 @@ use crate::timing::{LONG_HOLD, RELEASE_TIMEOUT};
 /// Callbacks for the events of a lease. They can run on any thread and must not block.
 pub trait Listener: Send + Sync {
     /// Called after each extension attempt, with the result and the time taken.
-    fn on_extension_attempt(&self, was_extended: bool, took: Duration);
+    fn on_extension_attempt(&self, was_extended: bool, elapsed: Duration);
 
     /// Called once when the lease is lost. The implementation must notify the holder.
     fn on_lost(&self, reason: Reason);
@@ -55,7 +53,7 @@ pub struct SharedLease {
     quorum: usize,
     state: Mutex<Lease>,
     /// Notifies the renewal task when `state` changes.
-    changed: Change,
+    changed: ChangeSignal,
     /// Set when the release has finished, whether or not the masters replied.
     release_ended: SetOnce<()>,
     listener: Arc<dyn Listener>,
@@ -63,20 +61,39 @@ pub struct SharedLease {
 
 /// Notifies a single task of a change. The notification stays pending until the task polls for it.
 #[derive(Default)]
-struct Change {
-    is_new: AtomicBool,
+struct ChangeSignal {
+    is_pending: AtomicBool,
     waker: AtomicWaker,
 }
 
-impl Change {
+impl ChangeSignal {
     fn notify(&self) {
-        self.is_new.store(true, Ordering::SeqCst);
+        self.is_pending.store(true, Ordering::SeqCst);
         self.waker.wake();
     }
 
     fn poll(&self, cx: &Context<'_>) -> Poll<()> {
         self.waker.register(cx.waker());
-        if self.is_new.swap(false, Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
+        if self.is_pending.swap(false, Ordering::SeqCst) { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+/// The parts of a [`Lease`] whose changes [`SharedLease::with`] reports.
+struct Snapshot {
+    loss: Option<Reason>,
+    has_ended: bool,
+    has_release_begun: bool,
+    has_release_ended: bool,
+}
+
+impl Snapshot {
+    fn of(lease: &Lease) -> Self {
+        Self {
+            loss: lease.loss(),
+            has_ended: lease.has_ended(),
+            has_release_begun: lease.is_released(),
+            has_release_ended: lease.has_release_ended(),
+        }
     }
 }
 
@@ -90,8 +107,14 @@ impl SharedLease {
     /// Creates a lease for the acquired lock in `lock_state`. Each extension must be confirmed by `quorum` masters.
     #[must_use]
     pub fn new(lock_state: Arc<LockState>, quorum: usize, state: Lease, listener: Arc<dyn Listener>) -> Self {
-        let (changed, release_ended) = Default::default();
-        Self { lock_state, quorum, state: Mutex::new(state), changed, release_ended, listener }
+        Self {
+            lock_state,
+            quorum,
+            state: Mutex::new(state),
+            changed: ChangeSignal::default(),
+            release_ended: SetOnce::new(),
+            listener,
+        }
     }
 
     /// Returns the state needed to extend and release the lock.
@@ -110,32 +133,38 @@ impl SharedLease {
     /// the release.
     pub fn with<T>(&self, work: impl FnOnce(&mut Lease) -> T) -> T {
         let mut state = lock(&self.state);
-        let was_lost = state.loss().is_some();
-        let was_finished = state.has_release_ended();
-        let end_before = (state.has_ended(), state.is_released());
+        let before = Snapshot::of(&state);
         let result = work(&mut state);
-        let loss = state.loss();
-        let is_finished = state.has_release_ended();
-        let has_just_ended = (state.has_ended(), state.is_released()) != end_before;
+        let after = Snapshot::of(&state);
         drop(state);
-        if has_just_ended {
+
+        self.report_changes(&before, &after);
+        result
+    }
+
+    /// Propagates a change of the lease to the lock state, the waiting tasks and the listener. The caller must not
+    /// hold the lease's mutex.
+    fn report_changes(&self, before: &Snapshot, after: &Snapshot) {
+        // A loss counts as a release here: either way, the lock must not be sent to any more masters.
+        if after.has_ended != before.has_ended || after.has_release_begun != before.has_release_begun {
             self.lock_state.apply(LockEvent::ReleaseBegun);
             self.changed.notify();
         }
-        if is_finished && !was_finished {
+
+        let has_release_just_ended = after.has_release_ended && !before.has_release_ended;
+        if has_release_just_ended {
             _ = self.release_ended.set(());
         }
-        match loss {
-            Some(reason) if !was_lost => self.listener.on_lost(reason),
-            None if is_finished && !was_finished => self.listener.on_released(),
+        match after.loss {
+            Some(reason) if before.loss.is_none() => self.listener.on_lost(reason),
+            None if has_release_just_ended => self.listener.on_released(),
             _ => {}
         }
-        result
     }
 
     /// Waits until the release has finished or `deadline` passes. Returns whether the release finished.
     async fn wait_for_release(&self, handle: &Handle, deadline: Instant) -> bool {
-        matches!(select(pin!(self.release_ended.wait()), handle.sleep_until(deadline)).await, Either::Left(_))
+        handle.timeout_at(deadline, self.release_ended.wait()).await.is_some()
     }
 
     /// Enables automatic renewal. With `max_hold`, the lease expires at most that long after it was requested.
@@ -193,21 +222,34 @@ impl SharedLease {
         if !self.begin_release(masters.handle().now()) {
             return None;
         }
+
+        // If this process has already released the lock by value, that release has a state of its own. Its replies
+        // must not be mistaken for proof that the lease was held until now.
         let known = masters.best_known_state(&self.lock_state);
-        let is_released_by_key = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
+        let was_released_by_value = !Arc::ptr_eq(&known, &self.lock_state) && known.status().is_over();
+
         let subject = Subject::Lease { quorum: self.quorum, reads_first: self.needs_read(masters) };
-        let own = release::release(masters, &self.lock_state, subject).await;
-        let ownership = if is_released_by_key { Ownership::Lost } else { known.ownership(masters.len(), self.quorum) };
+        let mut replies = release::release(masters, &self.lock_state, subject).await;
+
+        let ownership =
+            if was_released_by_value { Ownership::Lost } else { known.ownership(masters.len(), self.quorum) };
         self.with(|state| state.end_release(masters.handle().now(), ownership));
-        Some(own.into_iter().enumerate().map(|(index, own)| known.release_reply(index).map_or(own, Ok)).collect())
+
+        // Another session may have released the lock too, so prefer the combined reply of all sessions.
+        for (index, reply) in replies.iter_mut().enumerate() {
+            if let Some(combined) = known.release_reply(index) {
+                *reply = Ok(combined);
+            }
+        }
+        Some(replies)
     }
 
     /// Returns whether the lock must be read first, because the replies to the release alone could hide a loss or
     /// report a false one. A custom client may silently resend a release, and a custom script may return anything.
     fn needs_read(&self, masters: &Masters) -> bool {
-        masters.handle().now().since(self.with(|state| state.sent_at())) > LONG_HOLD
-            || self.lock_state.script.is_custom()
-            || masters.has_delegated()
+        let now = masters.handle().now();
+        let held_for = now.since(self.with(|state| state.sent_at()));
+        held_for > LONG_HOLD || self.lock_state.script.is_custom() || masters.has_delegated()
     }
 
     /// Returns whether the release has finished and a quorum has confirmed it.
@@ -224,11 +266,14 @@ impl SharedLease {
     /// Completes the release on behalf of a holder that may have been interrupted by a signal, or whose event loop may
     /// stop. The holder has until `due` to send the release itself.
     pub async fn ensure_release(&self, masters: &Masters, due: Instant) {
-        if self.wait_for_release(masters.handle(), due).await || self.is_release_sent(masters) {
+        let has_finished = self.wait_for_release(masters.handle(), due).await;
+        if has_finished || self.is_release_sent(masters) {
+            // The holder sent the release, but may never read the replies or retry.
             self.wait_for_release(masters.handle(), due.after(RELEASE_TIMEOUT)).await;
             if !self.is_release_confirmed() {
-                (0..masters.len())
-                    .for_each(|index| masters.enqueue_release(&self.lock_state, index, FirstAttempt::Sent));
+                for index in 0..masters.len() {
+                    masters.enqueue_release(&self.lock_state, index, FirstAttempt::Sent);
+                }
             }
         } else if masters.has_delegated() {
             self.listener.on_release_due();
@@ -255,6 +300,7 @@ impl SharedLease {
         if let Some(reason) = state.failure_reason(start) {
             return Err(reason);
         }
+
         let capped = state.capped(start, ttl);
         let request = extend::ExtendRequest {
             lock_state: Arc::clone(&self.lock_state),
@@ -266,32 +312,38 @@ impl SharedLease {
         let extended = extend::extend(masters, &request).await;
         let now = masters.handle().now();
         self.listener.on_extension_attempt(extended.is_ok(), now.since(start));
-        let replies = match extended {
+
+        let new_expiry = match extended {
             Ok(extended) => Ok(extended.expires_at),
             Err(replies) => match extend::failure_reason(&replies, self.quorum) {
-                Reason::Unavailable => self.extended_meanwhile(start, capped).ok_or(Reason::Unavailable),
+                Reason::Unavailable => self.expiry_from_concurrent_extension(start, capped).ok_or(Reason::Unavailable),
                 reason => Err(reason),
             },
         };
-        self.extension_ended(now, ttl, replies)
+        self.finish_extension(now, ttl, new_expiry)
     }
 
     /// Returns the expiry that `ttl` requested, if another extension confirmed after `start` has already reached that
     /// expiry. A blocked event loop may have read the replies to its own extension too late.
-    fn extended_meanwhile(&self, start: Instant, ttl: Ttl) -> Option<Instant> {
+    fn expiry_from_concurrent_extension(&self, start: Instant, ttl: Ttl) -> Option<Instant> {
         let wanted = ttl.expires_at(start);
-        (self.lock_state.status().confirmed_at > start && self.with(|state| state.expires_at()) >= wanted)
-            .then_some(wanted)
+        let was_confirmed_since = self.lock_state.status().confirmed_at > start;
+        let is_reached = was_confirmed_since && self.with(|state| state.expires_at()) >= wanted;
+        is_reached.then_some(wanted)
     }
 
     /// Records the result of an extension: the new expiry, or the reason for the failure.
-    fn extension_ended(&self, now: Instant, ttl: Ttl, replies: Result<Instant, Reason>) -> Result<(), Reason> {
-        let result = self.with(|state| match (state.check(now), replies) {
-            (Some(reason), _) => Err(reason),
-            (None, Ok(expires_at)) => state.extended(now, ttl, expires_at),
-            (None, Err(reason)) => {
-                state.extension_failed(now, reason);
-                Err(reason)
+    fn finish_extension(&self, now: Instant, ttl: Ttl, new_expiry: Result<Instant, Reason>) -> Result<(), Reason> {
+        let result = self.with(|state| {
+            if let Some(reason) = state.check(now) {
+                return Err(reason);
+            }
+            match new_expiry {
+                Ok(expires_at) => state.record_extension(now, ttl, expires_at),
+                Err(reason) => {
+                    state.record_failed_extension(now, reason);
+                    Err(reason)
+                }
             }
         });
         self.changed.notify();
@@ -361,9 +413,9 @@ mod tests {
     #[test]
     fn loss_is_reported_once() {
         let (lease, losses) = lease();
-        assert_eq!(lease.extension_ended(START, TTL, Err(Reason::Unavailable)), Err(Reason::Unavailable));
+        assert_eq!(lease.finish_extension(START, TTL, Err(Reason::Unavailable)), Err(Reason::Unavailable));
         assert_eq!(*lock(&losses.0), []);
-        assert_eq!(lease.extension_ended(START, TTL, Err(Reason::TakenOver)), Err(Reason::TakenOver));
+        assert_eq!(lease.finish_extension(START, TTL, Err(Reason::TakenOver)), Err(Reason::TakenOver));
         lease.lose(Reason::Expired);
         assert_eq!(*lock(&losses.0), [Reason::TakenOver]);
         assert!(lease.lock_state().status().is_releasing());
@@ -372,14 +424,14 @@ mod tests {
     #[test]
     fn equivalent_concurrent_extension_is_reused() {
         let (lease, _) = lease();
-        assert_eq!(lease.extended_meanwhile(after(1), TTL), None);
+        assert_eq!(lease.expiry_from_concurrent_extension(after(1), TTL), None);
         let expires_at = TTL.expires_at(after(100));
         lease.lock_state().apply(LockEvent::Confirmed { at: after(110), valid_until: expires_at });
-        assert_eq!(lease.extension_ended(after(110), TTL, Ok(expires_at)), Ok(()));
+        assert_eq!(lease.finish_extension(after(110), TTL, Ok(expires_at)), Ok(()));
         assert_eq!(
-            [50, 100, 101].map(|start| lease.extended_meanwhile(after(start), TTL).is_some()),
+            [50, 100, 101].map(|start| lease.expiry_from_concurrent_extension(after(start), TTL).is_some()),
             [true, true, false]
         );
-        assert_eq!(lease.extended_meanwhile(after(110), Ttl { ms: 900, ..TTL }), None);
+        assert_eq!(lease.expiry_from_concurrent_extension(after(110), Ttl { ms: 900, ..TTL }), None);
     }
 }
