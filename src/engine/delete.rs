@@ -2,9 +2,6 @@
 
 use std::sync::Arc;
 
-use futures_util::FutureExt;
-use redis::Value;
-
 use crate::clock::Instant;
 use crate::engine::exchange::{MAX_CONCURRENCY, for_each_index};
 use crate::error::Error;
@@ -18,6 +15,7 @@ use crate::wire::script::{self, BadReply, CompareAndDelete, Release, Reply};
 /// Which errors a caller retries a release after, for at most [`RELEASE_TIMEOUT`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RetryOn {
+    /// Make a single attempt.
     Nothing,
     /// Retry if the master was demoted to a replica. Only the new master can release the lock and report whether the
     /// lock survived the failover.
@@ -34,25 +32,14 @@ pub(super) async fn delete(
     index: usize,
     purpose: Purpose,
 ) -> Result<Release, Error> {
-    let delete_one = |number: usize| async move {
-        let resource = &lock_state.resources[number];
-        let exchange = |connection: Connection| {
-            connection.record_release(lock_state);
-            lock_state.begin_delete(index, number);
-            send(connection, lock_state, resource, master.now()).map(move |sent| {
-                let reply = sent.map(|reply| reply.and_then(|value| script::parse(value, script::parse_release)));
-                lock_state.end_delete(index, number, result_of(&reply));
-                reply
-            })
-        };
-        Ok(master.call(purpose, resource, exchange, || !lock_state.status().is_superseded).await?.reply?)
-    };
-    let replies: Result<Vec<Release>, Error> =
-        for_each_index(lock_state.resources.len(), MAX_CONCURRENCY, delete_one).await.into_iter().collect();
-    let reply = replies.map(|all| if all.contains(&Release::Absent) { Release::Absent } else { Release::Released });
+    let delete_one = |resource_index| delete_resource(master, lock_state, index, resource_index, purpose);
+    let replies = for_each_index(lock_state.resources.len(), MAX_CONCURRENCY, delete_one).await;
+    let reply = combine_replies(replies);
+
     // A successful delete overrides the earlier read, which may have gone to a lagging replica. Only a custom script or
     // client can report a false success.
-    if reply == Ok(Release::Released) && !lock_state.script.is_custom() && !master.is_delegated() {
+    let proves_ownership = reply == Ok(Release::Released) && !lock_state.script.is_custom() && !master.is_delegated();
+    if proves_ownership {
         lock_state.record_read(index, true);
     }
     master.log_reply("release", lock_state, reply.as_ref());
@@ -60,6 +47,11 @@ pub(super) async fn delete(
         lock_state.apply_at(index, MasterEvent::Released);
     }
     reply
+}
+
+/// Spawns a task that runs [`delete`] once, as soon as a connection is available.
+pub(super) fn delete_in_background(master: Arc<Master>, lock_state: Arc<LockState>, index: usize, handle: &Handle) {
+    handle.spawn(async move { _ = delete(&master, &lock_state, index, Purpose::ReleaseLater).await });
 }
 
 /// Runs [`delete`] for a waiting caller, retrying after the errors that `retry_on` selects.
@@ -70,20 +62,27 @@ pub(super) async fn delete_with_retries(
     handle: Handle,
     mut retry_on: RetryOn,
 ) -> Result<Release, Error> {
-    let until = handle.now().after(RELEASE_TIMEOUT);
+    let deadline = handle.now().after(RELEASE_TIMEOUT);
     loop {
         let reply = delete(&master, &lock_state, index, Purpose::Release).await;
-        if retry_on != RetryOn::Nothing && reply.as_ref().is_err_and(Error::is_read_only) {
+
+        let is_demoted = reply.as_ref().is_err_and(Error::is_read_only);
+        if is_demoted && retry_on != RetryOn::Nothing {
+            // A failover is in progress, so expect other errors until the new master is ready.
             retry_on = RetryOn::Failure;
             lock_state.apply_at(index, MasterEvent::Demoted);
         }
+
         if reply == Err(Error::Timeout) {
+            // The caller has waited long enough, but a connection that is still opening can deliver the release.
             if master.is_connecting() {
-                handle.spawn(async move { _ = delete(&master, &lock_state, index, Purpose::ReleaseLater).await });
+                delete_in_background(master, lock_state, index, &handle);
             }
             return reply;
         }
-        if retry_on != RetryOn::Failure || !may_succeed_later(&reply) || handle.now().after(RESEND_DELAY) >= until {
+
+        let is_retryable = retry_on == RetryOn::Failure && may_succeed_later(&reply);
+        if !is_retryable || handle.now().after(RESEND_DELAY) >= deadline {
             return reply;
         }
         handle.sleep(RESEND_DELAY).await;
@@ -100,38 +99,76 @@ pub(super) fn may_succeed_later(reply: &Result<Release, Error>) -> bool {
     }
 }
 
+/// Deletes one resource of a lock on the master at `index`, and records each attempt in `lock_state`.
+async fn delete_resource(
+    master: &Master,
+    lock_state: &LockState,
+    index: usize,
+    resource_index: usize,
+    purpose: Purpose,
+) -> Result<Release, Error> {
+    let resource = &lock_state.resources[resource_index];
+    // `Master::call` runs the exchange once it has a connection, and again if the command has to be resent.
+    let exchange = |connection: Connection| {
+        connection.record_release(lock_state);
+        lock_state.begin_delete(index, resource_index);
+        let now = master.now();
+        async move {
+            let result = send_release(connection, lock_state, resource, now).await;
+            lock_state.end_delete(index, resource_index, classify(&result));
+            result
+        }
+    };
+    let still_needed = || !lock_state.status().is_superseded;
+    let response = master.call(purpose, resource, exchange, still_needed).await?;
+    Ok(response.reply?)
+}
+
+/// Combines one master's replies for all resources of a lock. The first error wins, and then any missing resource.
+fn combine_replies(replies: Vec<Result<Release, Error>>) -> Result<Release, Error> {
+    let mut combined = Release::Released;
+    for reply in replies {
+        if reply? == Release::Absent {
+            combined = Release::Absent;
+        }
+    }
+    Ok(combined)
+}
+
 /// Sends the release of one resource, using the cheapest command that the master supports and permits.
-async fn send(
+async fn send_release(
     connection: Connection,
     lock_state: &LockState,
     resource: &[u8],
     now: Instant,
-) -> Result<Reply<Value>, Error> {
+) -> Result<Reply<Release>, Error> {
     loop {
-        let way = connection.capabilities().compare_command;
-        let release = lock_state.release_command(way, resource, now);
-        match connection.call_and_parse(&release, None, |reply| lock_state.script.check(reply)).await? {
-            Err(BadReply::Refused(error)) if way.is_refused_by(&error) => {
+        let method = connection.capabilities().compare_command;
+        let command = lock_state.release_command(method, resource, now);
+        let reply = connection.call_and_parse(&command, None, |reply| lock_state.script.check(reply)).await?;
+        match reply {
+            Err(BadReply::Refused(error)) if method.is_refused_by(&error) => {
                 connection.learn(|server| server.compare_command = CompareAndDelete::Eval);
             }
-            reply => return Ok(reply),
+            reply => return Ok(reply.and_then(|value| script::parse(value, script::parse_release))),
         }
     }
 }
 
 /// Classifies the effect of a release command. The effect is unknown if there was no reply, or after an unrecognized
 /// error.
-fn result_of(reply: &Result<Reply<Release>, Error>) -> DeleteResult {
-    match reply {
-        Ok(Ok(Release::Released)) => DeleteResult::Found,
-        Ok(Ok(Release::Absent)) => DeleteResult::Absent,
-        Ok(Err(refusal)) => match Error::from(refusal.clone()) {
-            error if error.is_wrong_type() => DeleteResult::Absent,
-            error if error.may_have_run() => DeleteResult::Unknown,
-            _ => DeleteResult::NotExecuted,
-        },
+fn classify(result: &Result<Reply<Release>, Error>) -> DeleteResult {
+    let reply = match result {
+        Ok(reply) => reply,
+        Err(error) if error.is_wrong_type() => return DeleteResult::Absent,
+        Err(error) if error.is_read_only() || *error == Error::NoScript => return DeleteResult::NotExecuted,
+        Err(_) => return DeleteResult::Unknown,
+    };
+    match reply.clone().map_err(Error::from) {
+        Ok(Release::Released) => DeleteResult::Found,
+        Ok(Release::Absent) => DeleteResult::Absent,
         Err(error) if error.is_wrong_type() => DeleteResult::Absent,
-        Err(error) if error.is_read_only() || *error == Error::NoScript => DeleteResult::NotExecuted,
-        Err(_) => DeleteResult::Unknown,
+        Err(error) if error.may_have_run() => DeleteResult::Unknown,
+        Err(_) => DeleteResult::NotExecuted,
     }
 }
