@@ -27,8 +27,7 @@ class AsyncDecorator(BaseDecorator[AbstractAsyncContextManager[object]]):
             lease = None
             try:
                 async with lock as lease:
-                    result = await function(*args, **kwargs)
-                    return check_finished(function, result)
+                    return check_finished(function, await function(*args, **kwargs))
             except LockContended:
                 if lease or not self._skips:  # with a lease, the error came from a lock inside the function
                     raise

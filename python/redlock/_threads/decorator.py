@@ -27,8 +27,7 @@ class Decorator(BaseDecorator[AbstractContextManager[object]]):
             lease = None
             try:
                 with lock as lease:
-                    result = function(*args, **kwargs)
-                    return check_finished(function, result)
+                    return check_finished(function, function(*args, **kwargs))
             except LockContended:
                 if lease or not self._skips:  # with a lease, the error came from a lock inside the function
                     raise
