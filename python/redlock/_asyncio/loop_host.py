@@ -149,38 +149,37 @@ class LoopHost:
             self._is_turn_scheduled = True
             asyncio.get_running_loop().call_soon(self._turn, context=Context())
 
-    def _call_client(self, request: ClientCall, timeout: float = CLIENT_TIMEOUT) -> None:
-        """Run one delegated client call in a new task."""
-        call, deadline = request.delegate, now() + timeout
-        slots = self._client_slots.get(request.server) or asyncio.Semaphore(MAX_CLIENT_CALLS)
-        self._client_slots[request.server] = slots
+    def _call_client(self, client_call: ClientCall, timeout: float = CLIENT_TIMEOUT) -> None:
+        """Run one delegated client call in a new task, which is canceled after ``timeout`` seconds."""
+        call: _Call = client_call.delegate
+        delegate = cast("Delegate", call.delegate)  # only an operation with a delegate makes client calls
+        deadline = now() + timeout
+        slots = self._client_slots.get(client_call.server) or asyncio.Semaphore(MAX_CLIENT_CALLS)
+        self._client_slots[client_call.server] = slots
 
         async def send() -> None:
             async with slots:
-                request.reply(await call.delegate.respond_async(request.request))
+                reply = await delegate.respond_async(client_call.request)
+                client_call.reply(reply)
 
-        def end(task: asyncio.Task[None]) -> None:
+        def on_done(task: asyncio.Task[None]) -> None:
             timer.cancel()
             self._client_tasks.discard(task)
-            # `asyncio.run` cancels all tasks on shutdown. Resend the call, because only a reply proves that a later
-            # release cannot overtake it.
-            if (
-                task.cancelled()
-                and timeout > CLEANUP_TIMEOUT
-                and (now() < deadline - CLEANUP_TIMEOUT or request.is_release)
-            ):
-                self._call_client(request, CLEANUP_TIMEOUT)
+            if task.cancelled() and _should_resend(client_call, timeout, deadline):
+                self._call_client(client_call, CLEANUP_TIMEOUT)
                 return
+
             error = None if task.cancelled() else task.exception()
-            if error and not request.is_release and not call.done.done():
+            if error and not client_call.is_release and not call.done.done():
                 call.done.set_exception(error)
-            request.reply(error or TimeoutError("no answer"))  # only the first reply counts
+            client_call.reply(error or TimeoutError("no answer"))  # ignored if `send` has already replied
             self._schedule_turn()
 
-        task = call.delegate.context.run(asyncio.ensure_future, send())
+        task = delegate.context.run(asyncio.ensure_future, send())
         timer = asyncio.get_running_loop().call_later(timeout, task.cancel)
-        task.add_done_callback(end)
+        task.add_done_callback(on_done)
         self._client_tasks.add(task)
+
         if not self._shutdown_hook:
             self._shutdown_hook = cast("AsyncGeneratorType[None, None]", self._drain_at_shutdown())
             _advance(self._shutdown_hook)
@@ -315,6 +314,19 @@ class _Call:
             self.done.set_exception(error)
         else:
             self.done.set_result(None)
+
+
+def _should_resend(client_call: ClientCall, timeout: float, deadline: float) -> bool:
+    """Return whether to resend a client call whose task was canceled.
+
+    ``asyncio.run`` cancels all tasks on shutdown. Such a call is resent once, because only a reply proves that a later
+    release cannot overtake it. A release is also resent once after it times out.
+    """
+    is_first_attempt = timeout > CLEANUP_TIMEOUT
+    if not is_first_attempt:
+        return False
+    was_cancelled_early = now() < deadline - CLEANUP_TIMEOUT
+    return was_cancelled_early or client_call.is_release
 
 
 def _advance(generator: AsyncGenerator[None, None]) -> None:
