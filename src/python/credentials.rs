@@ -26,14 +26,14 @@ type LoginSlot = Arc<Mutex<io::Result<Login>>>;
 /// The requesting thread may be the driver or may hold a mutex, and so must not wait for the GIL. A helper thread
 /// starts the Python thread instead.
 pub(super) struct CredentialProvider {
-    ask: Arc<Py<PyAny>>,
+    function: Arc<Py<PyAny>>,
     id: usize,
 }
 
 /// A pending call to a credential provider, and the slot for the result.
 struct CredentialRequest {
-    ask: Arc<Py<PyAny>>,
-    answer: LoginSlot,
+    function: Arc<Py<PyAny>>,
+    result: LoginSlot,
     done: Arc<SocketWaker>,
 }
 
@@ -47,28 +47,31 @@ impl Credentials for CredentialProvider {
     }
 
     fn fetch(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>> {
-        let answer = Arc::new(Mutex::new(unanswered()));
+        let result = Arc::new(Mutex::new(no_credentials()));
         let begun = socket_waker(handle).and_then(|(done, receiver)| {
-            let request =
-                CredentialRequest { ask: Arc::clone(&self.ask), answer: Arc::clone(&answer), done: Arc::new(done) };
+            let request = CredentialRequest {
+                function: Arc::clone(&self.function),
+                result: Arc::clone(&result),
+                done: Arc::new(done),
+            };
             if greenlets::are_threads_patched() {
                 lock(REQUESTS.current()).push(request);
             } else {
-                thread::Builder::new().name("redlock-login".into()).spawn(|| request.put())?;
+                thread::Builder::new().name("redlock-login".into()).spawn(|| request.start())?;
             }
             Ok(receiver)
         });
         async move {
             begun?.woken().await;
-            mem::replace(&mut *lock(&answer), unanswered())
+            mem::replace(&mut *lock(&result), no_credentials())
         }
         .boxed()
     }
 }
 
 impl CredentialProvider {
-    pub(super) fn new(ask: Py<PyAny>, id: Option<usize>) -> Self {
-        Self { id: id.unwrap_or(ask.as_ptr().addr()), ask: Arc::new(ask) }
+    pub(super) fn new(function: Py<PyAny>, id: Option<usize>) -> Self {
+        Self { id: id.unwrap_or(function.as_ptr().addr()), function: Arc::new(function) }
     }
 }
 
@@ -76,12 +79,12 @@ impl CredentialProvider {
 pub(super) fn start_greenlets() {
     if greenlets::are_threads_patched() {
         let requests = mem::take(&mut *lock(REQUESTS.current()));
-        requests.into_iter().for_each(CredentialRequest::put);
+        requests.into_iter().for_each(CredentialRequest::start);
     }
 }
 
 impl CredentialRequest {
-    fn put(self) {
+    fn start(self) {
         // Attaching fails once the interpreter is shutting down.
         let why = match Python::try_attach(|py| self.start_thread(py)) {
             Some(Ok(())) => return,
@@ -89,32 +92,32 @@ impl CredentialRequest {
             None => "the interpreter is shutting down".to_owned(),
         };
         let why = format!("cannot start a thread for the credential provider: {why}");
-        *lock(&self.answer) = Err(io::Error::other(why));
+        *lock(&self.result) = Err(io::Error::other(why));
         self.done.wake();
     }
 
     fn start_thread(&self, py: Python<'_>) -> PyResult<()> {
-        let answer = Arc::clone(&self.answer);
+        let result = Arc::clone(&self.result);
         let done = Arc::clone(&self.done);
         // Creating a native closure runs no bytecode, so no signal handler can run in this thread.
         let callback = PyCFunction::new_closure(py, None, None, move |arguments, _| -> PyResult<()> {
             let (username, password, failure): (_, _, Option<String>) = arguments.extract()?;
-            *lock(&answer) = match failure {
+            *lock(&result) = match failure {
                 None => Ok(Login { username, password }),
                 Some(failure) => Err(io::Error::other(failure)),
             };
             done.wake();
             Ok(())
         })?;
-        threads(py)?.getattr("start_new_thread")?.call1((&*self.ask, (callback,))).map(drop)
+        thread_module(py)?.getattr("start_new_thread")?.call1((&*self.function, (callback,))).map(drop)
     }
 }
 
-fn unanswered() -> io::Result<Login> {
+fn no_credentials() -> io::Result<Login> {
     Err(io::Error::other("the credential provider did not return credentials"))
 }
 
-fn threads(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {
+fn thread_module(py: Python<'_>) -> PyResult<&Bound<'_, PyModule>> {
     static THREADS: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
     Ok(THREADS.get_or_try_init(py, || py.import("_thread").map(Bound::unbind))?.bind(py))
 }

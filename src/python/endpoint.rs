@@ -53,15 +53,15 @@ impl Endpoint {
     ) -> PyResult<Self> {
         let address = match (path, service) {
             (Some(path), _) => Address::Unix(path),
-            (None, Some(service)) => sentinel(service, sentinels.unwrap_or_default())?,
-            (None, None) => Address::Tcp { host: host_name(host)?, port: port_number(port)? },
+            (None, Some(service)) => parse_sentinels(service, sentinels.unwrap_or_default())?,
+            (None, None) => Address::Tcp { host: parse_host(host)?, port: parse_port(port)? },
         };
         let provider = |ask| Arc::new(CredentialProvider::new(ask, credentials_id)) as Arc<dyn endpoint::Credentials>;
         Ok(Self(Arc::new(endpoint::Endpoint {
             address,
             seeds: seeds.unwrap_or_default(),
-            max_connections: max_connections.map_or(Ok(usize::MAX), connection_limit)?,
-            db: database(db)?,
+            max_connections: max_connections.map_or(Ok(usize::MAX), parse_connection_limit)?,
+            db: parse_database(db)?,
             username,
             password,
             credentials: credentials.map(provider),
@@ -69,19 +69,19 @@ impl Endpoint {
             sentinel_username,
             sentinel_password,
             client_name,
-            resp2: resp2(protocol)?,
-            socket_timeout: seconds("socket_timeout", socket_timeout)?,
-            connect_timeout: seconds("socket_connect_timeout", socket_connect_timeout)?,
-            keepalive: keepalive(socket_keepalive, socket_keepalive_options.unwrap_or_default())?,
-            health_check_interval: seconds("health_check_interval", health_check_interval)?,
-            tls: tls.map(tls_settings).transpose()?.map(Arc::new),
+            resp2: is_resp2(protocol)?,
+            socket_timeout: parse_seconds("socket_timeout", socket_timeout)?,
+            connect_timeout: parse_seconds("socket_connect_timeout", socket_connect_timeout)?,
+            keepalive: parse_keepalive(socket_keepalive, socket_keepalive_options.unwrap_or_default())?,
+            health_check_interval: parse_seconds("health_check_interval", health_check_interval)?,
+            tls: tls.map(parse_tls_settings).transpose()?.map(Arc::new),
         })))
     }
 
     #[staticmethod]
     fn delegated(name: String, socket_timeout: &Bound<'_, PyAny>) -> Self {
         // A mock's `socket_timeout` can be any object.
-        let socket_timeout = seconds("socket_timeout", socket_timeout.extract().ok()).unwrap_or_default();
+        let socket_timeout = parse_seconds("socket_timeout", socket_timeout.extract().ok()).unwrap_or_default();
         Self(Arc::new(endpoint::Endpoint { socket_timeout, ..endpoint::Endpoint::new(Address::Client(name)) }))
     }
 
@@ -95,7 +95,7 @@ impl Endpoint {
     }
 }
 
-fn host_name(host: &str) -> PyResult<String> {
+fn parse_host(host: &str) -> PyResult<String> {
     if host.contains(['@', '=']) {
         return Err(PyValueError::new_err(
             "host: expected a hostname or IP address, not a URL with credentials or options",
@@ -107,33 +107,33 @@ fn host_name(host: &str) -> PyResult<String> {
     Ok(host.to_owned())
 }
 
-fn port_number(port: i64) -> PyResult<u16> {
+fn parse_port(port: i64) -> PyResult<u16> {
     u16::try_from(port)
         .ok()
         .filter(|&port| port > 0)
         .ok_or_else(|| PyValueError::new_err(format!("port {port}: expected 1 to 65535")))
 }
 
-fn sentinel(service: String, sentinels: Vec<(String, i64)>) -> PyResult<Address> {
+fn parse_sentinels(service: String, sentinels: Vec<(String, i64)>) -> PyResult<Address> {
     if service.is_empty() || sentinels.is_empty() {
         let message = format!("service {service:?}: expected a service name and at least one sentinel");
         return Err(PyValueError::new_err(message));
     }
-    let checked = |(host, port): (String, i64)| Ok((host_name(&host)?, port_number(port)?));
+    let checked = |(host, port): (String, i64)| Ok((parse_host(&host)?, parse_port(port)?));
     let sentinels = sentinels.into_iter().map(checked).collect::<PyResult<_>>()?;
     Ok(Address::Sentinel { service, sentinels })
 }
 
-fn connection_limit(limit: i64) -> PyResult<usize> {
+fn parse_connection_limit(limit: i64) -> PyResult<usize> {
     let checked = usize::try_from(limit).ok().filter(|&limit| limit > 0);
     checked.ok_or_else(|| PyValueError::new_err(format!("max_connections {limit}: expected 1 or more")))
 }
 
-fn database(db: i64) -> PyResult<i64> {
+fn parse_database(db: i64) -> PyResult<i64> {
     if db < 0 { Err(PyValueError::new_err(format!("db {db}: expected 0 or more"))) } else { Ok(db) }
 }
 
-fn resp2(protocol: Option<i64>) -> PyResult<bool> {
+fn is_resp2(protocol: Option<i64>) -> PyResult<bool> {
     match protocol {
         None | Some(3) => Ok(false),
         Some(2) => Ok(true),
@@ -141,7 +141,7 @@ fn resp2(protocol: Option<i64>) -> PyResult<bool> {
     }
 }
 
-fn seconds(name: &str, value: Option<f64>) -> PyResult<Option<Duration>> {
+fn parse_seconds(name: &str, value: Option<f64>) -> PyResult<Option<Duration>> {
     let Some(value) = value else { return Ok(None) };
     match Duration::try_from_secs_f64(value) {
         Ok(duration) if !duration.is_zero() => Ok(Some(duration)),
@@ -151,7 +151,7 @@ fn seconds(name: &str, value: Option<f64>) -> PyResult<Option<Duration>> {
 
 /// Parses the TCP keepalive options. Options are passed by name because their numbers differ between platforms.
 /// `TCP_KEEPALIVE` is Apple's name for `TCP_KEEPIDLE`.
-fn keepalive(enabled: bool, options: HashMap<String, i64>) -> PyResult<Keepalive> {
+fn parse_keepalive(enabled: bool, options: HashMap<String, i64>) -> PyResult<Keepalive> {
     let mut keepalive = Keepalive { enabled, ..Keepalive::default() };
     for (option, value) in options {
         let positive = u32::try_from(value).ok().filter(|&value| value > 0 || option == "TCP_USER_TIMEOUT");
@@ -174,7 +174,7 @@ fn keepalive(enabled: bool, options: HashMap<String, i64>) -> PyResult<Keepalive
     Ok(keepalive)
 }
 
-fn tls_settings(settings: &Bound<'_, PyDict>) -> PyResult<TlsSettings> {
+fn parse_tls_settings(settings: &Bound<'_, PyDict>) -> PyResult<TlsSettings> {
     let mut tls = TlsSettings::default();
     for (name, value) in settings {
         match name.extract::<&str>()? {
@@ -182,7 +182,7 @@ fn tls_settings(settings: &Bound<'_, PyDict>) -> PyResult<TlsSettings> {
             "check_hostname" => tls.check_hostname = value.extract()?,
             "ca_certs" => tls.ca_file = value.extract()?,
             "ca_path" => tls.ca_path = value.extract()?,
-            "ca_data" => tls.ca_data = Some(ca_data(&value)?),
+            "ca_data" => tls.ca_data = Some(parse_ca_data(&value)?),
             "default_file" => tls.system.file = value.extract()?,
             "default_directories" => tls.system.directories = value.extract()?,
             "default_certificates" => tls.system.certificates = value.extract()?,
@@ -199,7 +199,7 @@ fn tls_settings(settings: &Bound<'_, PyDict>) -> PyResult<TlsSettings> {
 }
 
 /// Extracts CA certificates from a `str` (PEM) or from `bytes` (DER).
-fn ca_data(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
+fn parse_ca_data(value: &Bound<'_, PyAny>) -> PyResult<Vec<u8>> {
     match value.extract::<String>() {
         Ok(text) => Ok(text.into_bytes()),
         Err(_) => value.extract(),

@@ -30,7 +30,7 @@ pub(super) fn cooperative_select(py: Python<'_>) -> PyResult<Option<Bound<'_, Py
 }
 
 /// Like [`cooperative_select`], but never starts a hub. For waits that cannot depend on a greenlet started later.
-pub(super) fn select_of_hub(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
+pub(super) fn select_of_existing_hub(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
     select_if(py, |has_hub| has_hub)
 }
 

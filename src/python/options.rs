@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDelta, PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
-use crate::python::arguments::{Object, duration, encode, shown, wrong_type};
+use crate::python::arguments::{Object, duration, encode, short_repr, wrong_type};
 
 const NAMES: &str = "ttl, timeout, renew, min_hold, max_hold, fencing, owner, on_lost";
 
@@ -74,7 +74,7 @@ impl Options {
                 "max_hold" => this.max_hold = time()?,
                 "fencing" => this.fencing = flag()?,
                 "owner" | "on_lost" if value.is_none() => {}
-                "owner" => this.owner = owner_label(value)?,
+                "owner" => this.owner = parse_owner(value)?,
                 "on_lost" if value.is_callable() => this.on_lost = Some(value.clone().unbind()),
                 "on_lost" => return Err(wrong_type(name, "callable", value)),
                 _ => {
@@ -87,7 +87,7 @@ impl Options {
             let remedy = format!("pass timedelta(seconds={ttl}) if this is intended");
             return Err(PyValueError::new_err(format!("ttl={ttl} looks like milliseconds: {why}; {remedy}")));
         }
-        this.check_together().map(|()| this)
+        this.check_combination().map(|()| this)
     }
 
     /// Whether the engine must change the lock's TTL after acquisition, for renewal or for `min_hold`.
@@ -107,7 +107,7 @@ impl Options {
 }
 
 impl Options {
-    fn check_together(&self) -> PyResult<()> {
+    fn check_combination(&self) -> PyResult<()> {
         let mistake = match (self.min_hold, self.max_hold) {
             (Some(least), Some(most)) if least > most => {
                 format!("min_hold must be at most max_hold ({most:?}), not {least:?}")
@@ -121,14 +121,14 @@ impl Options {
     }
 }
 
-fn owner_label(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
+fn parse_owner(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
     if !owner.is_instance_of::<PyString>() {
         return Err(wrong_type("owner", "a str", owner));
     }
     let label = if owner.call_method0("isprintable")?.is_truthy()? { encode("owner", owner)? } else { Vec::new() };
     if !(1..=MAX_OWNER).contains(&label.len()) {
         let expected = format!("1 to {MAX_OWNER} bytes of printable text");
-        return Err(PyValueError::new_err(format!("owner must be {expected}, not {}", shown(owner))));
+        return Err(PyValueError::new_err(format!("owner must be {expected}, not {}", short_repr(owner))));
     }
     Ok(label)
 }

@@ -62,7 +62,7 @@ type Key = (Topic, u64);
 pub(super) struct Record {
     entries: RedBlackTreeMapSync<Key, Arc<Owner>>,
     /// Where the last sweep stopped.
-    swept: Option<Key>,
+    sweep_cursor: Option<Key>,
 }
 
 #[pymethods]
@@ -106,19 +106,19 @@ impl Record {
     fn sweep(&mut self) {
         let mut kept = 0;
         while kept < SWEEP_LENGTH {
-            let next = self.entries.range((self.swept.map_or(Unbounded, Excluded), Unbounded)).next();
+            let next = self.entries.range((self.sweep_cursor.map_or(Unbounded, Excluded), Unbounded)).next();
             let Some((&key, owner)) = next.or_else(|| self.entries.first()) else { return };
-            if self.needs(key, owner) {
+            if self.is_needed(key, owner) {
                 kept += 1;
             } else {
                 self.entries.remove_mut(&key);
             }
-            self.swept = Some(key);
+            self.sweep_cursor = Some(key);
         }
     }
 
     /// Returns whether an entry is for a held lease, or for the first of consecutive losses of a live mutex.
-    fn needs(&self, key @ (topic, _): Key, owner: &Owner) -> bool {
+    fn is_needed(&self, key @ (topic, _): Key, owner: &Owner) -> bool {
         if owner.is_held.load(Relaxed) {
             return true;
         }
@@ -193,7 +193,7 @@ pub(super) struct Owner {
 
 impl Owner {
     /// Creates an owner for the current caller, and adds it to the record of the current context.
-    pub(super) fn record(py: Python<'_>, slot: &Arc<()>) -> PyResult<Arc<Self>> {
+    pub(super) fn register(py: Python<'_>, slot: &Arc<()>) -> PyResult<Arc<Self>> {
         static LAST: AtomicU64 = AtomicU64::new(0);
         let owner = Arc::new(Self {
             runner: Runner::current(py)?,
@@ -223,7 +223,7 @@ impl Owner {
     }
 
     /// Records that the last hold ended, and removes this owner from the record of the current context.
-    pub(super) fn forget(&self, py: Python<'_>) -> PyResult<()> {
+    pub(super) fn unregister(&self, py: Python<'_>) -> PyResult<()> {
         if self.is_superseded() {
             return Ok(());
         }

@@ -27,7 +27,7 @@ use crate::runtime::{Descriptor, Source};
 const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The thread that imported this module, which is nearly always the thread that runs signal handlers.
-static IMPORTER: OnceLock<ThreadId> = OnceLock::new();
+static IMPORTING_THREAD: OnceLock<ThreadId> = OnceLock::new();
 
 /// The caller of an operation, and whether exceptions may interrupt the caller's waits.
 #[derive(Clone, Copy)]
@@ -45,7 +45,7 @@ static TOOLS: PyOnceLock<(Py<PyAny>, Py<PyAny>)> = PyOnceLock::new();
 
 /// Records the importing thread, and caches the Python objects that later waits need.
 pub(super) fn prepare(py: Python<'_>) -> PyResult<()> {
-    IMPORTER.get_or_init(|| thread::current().id());
+    IMPORTING_THREAD.get_or_init(|| thread::current().id());
     let make = || -> PyResult<_> {
         let nothing = py.eval(c"lambda: None", Some(&PyDict::new(py)), None)?;
         Ok((nothing.unbind(), py.import("sys")?.getattr("is_finalizing")?.unbind()))
@@ -65,7 +65,7 @@ impl<'a> Caller<'a> {
 
     /// Runs pending signal handlers and propagates their exceptions. Also raises any asynchronous exception set by
     /// another thread, which the interpreter delivers when running a Python function. Fails in a forked child.
-    fn check(self, py: Python<'_>) -> PyResult<()> {
+    fn check_interrupts(self, py: Python<'_>) -> PyResult<()> {
         if self.is_interruptible {
             debug_log::write_overdue(py, self.pool.event_log())?;
             py.check_signals()?;
@@ -83,22 +83,22 @@ impl<'a> Caller<'a> {
         Err(PyRuntimeError::new_err("the process forked during this call, which continues only in the parent"))
     }
 
-    /// Like [`Self::check`], for a thread that has released the GIL.
-    fn check_detached(self) -> PyResult<()> {
+    /// Like [`Self::check_interrupts`], for a thread that has released the GIL.
+    fn check_interrupts_detached(self) -> PyResult<()> {
         if !self.is_interruptible {
             return Ok(());
         }
         // If attaching fails, the process is exiting and no Python object may be touched, so park forever.
-        Python::try_attach(|py| self.check(py)).unwrap_or_else(|| {
+        Python::try_attach(|py| self.check_interrupts(py)).unwrap_or_else(|| {
             loop {
                 thread::park();
             }
         })
     }
 
-    fn wait(self, sources: &[Arc<Source>], timeout: Duration) -> PyResult<bool> {
+    fn poll(self, sources: &[Arc<Source>], timeout: Duration) -> PyResult<bool> {
         match blocking::poll(sources, timeout) {
-            Err(Errno::INTR) => self.check_detached().map(|()| true),
+            Err(Errno::INTR) => self.check_interrupts_detached().map(|()| true),
             other => other.map_err(|error| std::io::Error::from(error).into()),
         }
     }
@@ -106,13 +106,13 @@ impl<'a> Caller<'a> {
     /// Returns a wait function for a thread that has released the GIL. A signal interrupts the wait, and the handlers
     /// run immediately. See [`blocking::with_signal_checks`] for signals that arrive just before the wait.
     pub(super) fn detached_wait(self) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
-        let needs_checks = cfg!(windows) && IMPORTER.get() == Some(&thread::current().id());
+        let needs_checks = cfg!(windows) && IMPORTING_THREAD.get() == Some(&thread::current().id());
         let longest = if needs_checks { SIGNAL_CHECK_INTERVAL } else { Duration::MAX };
         // After a long wait, check that the interpreter still exists before returning to Python.
-        chained(blocking::with_signal_checks(
+        with_chained_errors(blocking::with_signal_checks(
             longest,
-            move |sources, timeout| self.wait(sources, timeout),
-            move || self.check_detached(),
+            move |sources, timeout| self.poll(sources, timeout),
+            move || self.check_interrupts_detached(),
         ))
     }
 
@@ -126,10 +126,10 @@ impl<'a> Caller<'a> {
     ) -> PyResult<()> {
         debug_log::write_overdue(select.py(), self.pool.event_log())?;
         credentials::start_greenlets();
-        let any = one_for_all(sources);
+        let any = combined_descriptor(sources);
         let (reading, writing) = match &any {
             Some(any) => (vec![any.as_raw_fd()], vec![]),
-            None => (numbers(sources, Source::wants_read), numbers(sources, Source::wants_write)),
+            None => (raw_descriptors(sources, Source::wants_read), raw_descriptors(sources, Source::wants_write)),
         };
         // gevent's `select` rejects descriptors of 1024 and above, so use gevent's `poll`. eventlet has no such limit,
         // and no `poll`.
@@ -151,21 +151,21 @@ impl<'a> Caller<'a> {
 }
 
 /// Wraps `wait` so that each exception has the previous one as `__context__`, because only the last one is raised.
-pub(super) fn chained(
+pub(super) fn with_chained_errors(
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
 ) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
     let mut before = None;
     move |sources, timeout| {
         let result = wait(sources, timeout);
         if let Err(error) = &result {
-            Python::try_attach(|py| before = last(py, before.take(), Some(error.clone_ref(py))));
+            Python::try_attach(|py| before = chain_errors(py, before.take(), Some(error.clone_ref(py))));
         }
         result
     }
 }
 
 /// Returns the exception to raise: `second` if present, with `first` as `__context__` as in Python, or else `first`.
-pub(super) fn last(py: Python<'_>, first: Option<PyErr>, second: Option<PyErr>) -> Option<PyErr> {
+pub(super) fn chain_errors(py: Python<'_>, first: Option<PyErr>, second: Option<PyErr>) -> Option<PyErr> {
     let Some(second) = second else { return first };
     if let Some(first) = first {
         _ = second.value(py).setattr("__context__", first.into_value(py));
@@ -185,7 +185,7 @@ pub(super) fn wait_for(
     let operation = |context: SessionContext, cancel: Cancel| async move {
         select(select(pin!(event), cancel), context.handle().sleep(timeout)).await;
     };
-    let ended = if let Some(select) = greenlets::select_of_hub(py)? {
+    let ended = if let Some(select) = greenlets::select_of_existing_hub(py)? {
         session.handle().enable_remote_wake(None);
         blocking::run(&mut session, getpid(), operation, |sources, timeout| {
             caller.wait_cooperatively(&select, sources, timeout)
@@ -200,7 +200,7 @@ pub(super) fn wait_for(
     }
 }
 
-fn numbers(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) -> Vec<RawFd> {
+fn raw_descriptors(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) -> Vec<RawFd> {
     sources.iter().filter(|source| wanted(source)).map(|source| source.socket().as_raw_fd()).collect()
 }
 
@@ -210,7 +210,7 @@ fn numbers(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) -> Vec<Raw
 /// eventlet's `select` switches to the calling greenlet once per ready descriptor. By the second switch, that greenlet
 /// may already be waiting for something else.
 #[cfg(target_os = "linux")]
-fn one_for_all(sources: &[Arc<Source>]) -> Option<Descriptor<OwnedFd>> {
+fn combined_descriptor(sources: &[Arc<Source>]) -> Option<Descriptor<OwnedFd>> {
     use rustix::event::epoll::{CreateFlags, EventData, EventFlags, add, create};
     let all = Descriptor::new(create(CreateFlags::CLOEXEC).ok()?);
     for source in sources {
@@ -223,6 +223,6 @@ fn one_for_all(sources: &[Arc<Source>]) -> Option<Descriptor<OwnedFd>> {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn one_for_all(_: &[Arc<Source>]) -> Option<Descriptor<OwnedFd>> {
+fn combined_descriptor(_: &[Arc<Source>]) -> Option<Descriptor<OwnedFd>> {
     None
 }
