@@ -154,23 +154,22 @@ impl<'a> Caller<'a> {
 pub(super) fn with_chained_errors(
     mut wait: impl FnMut(&[Arc<Source>], Duration) -> PyResult<()>,
 ) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
-    let mut before = None;
+    let mut previous = None;
     move |sources, timeout| {
         let result = wait(sources, timeout);
         if let Err(error) = &result {
-            Python::try_attach(|py| before = chain_errors(py, before.take(), Some(error.clone_ref(py))));
+            Python::try_attach(|py| previous = Some(chain_errors(py, previous.take(), error.clone_ref(py))));
         }
         result
     }
 }
 
-/// Returns the exception to raise: `second` if present, with `first` as `__context__` as in Python, or else `first`.
-pub(super) fn chain_errors(py: Python<'_>, first: Option<PyErr>, second: Option<PyErr>) -> Option<PyErr> {
-    let Some(second) = second else { return first };
-    if let Some(first) = first {
-        _ = second.value(py).setattr("__context__", first.into_value(py));
+/// Returns `latest`, with any `earlier` exception as its `__context__`, as in Python.
+pub(super) fn chain_errors(py: Python<'_>, earlier: Option<PyErr>, latest: PyErr) -> PyErr {
+    if let Some(earlier) = earlier {
+        _ = latest.value(py).setattr("__context__", earlier.into_value(py));
     }
-    Some(second)
+    latest
 }
 
 /// Waits until another thread completes `event`, or `timeout` elapses. Yields to other greenlets if necessary.
