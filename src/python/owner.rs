@@ -13,7 +13,7 @@ use std::thread::{self, ThreadId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::PyDict;
+use pyo3::types::{PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit, intern};
 use rpds::RedBlackTreeMapSync;
 
@@ -40,7 +40,8 @@ pub(super) fn globals(py: Python<'_>) -> PyResult<&Globals> {
     })
 }
 
-/// How many entries that are still needed end a [sweep](Record::sweep). With more than one, sweeps outpace insertions.
+/// A [sweep](Record::sweep) stops after visiting this many entries that are still needed. Any number above one makes
+/// sweeps advance faster than entries are added.
 const SWEEP_LENGTH: usize = 3;
 
 /// What a [`Record`] can be searched for.
@@ -52,8 +53,18 @@ pub(super) enum Topic {
     ReadLock(isize),
 }
 
-/// A topic and an owner's number, so that the entries of a topic are adjacent, oldest first.
-type Key = (Topic, u64);
+/// The key of an entry in a [`Record`]. The entries of a topic sort next to each other, oldest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    topic: Topic,
+    owner_number: u64,
+}
+
+impl Topic {
+    const fn key(self, owner_number: u64) -> Key {
+        Key { topic: self, owner_number }
+    }
+}
 
 /// The leases that a context acquired or inherited. Every change creates a new record that shares most of its memory
 /// with the old one, so a change takes logarithmic time and does not affect copies of the context.
@@ -90,14 +101,14 @@ impl Record {
 
     /// Returns the owners recorded under `topic`, oldest first.
     pub(super) fn owners(&self, topic: Topic) -> impl DoubleEndedIterator<Item = &Arc<Owner>> {
-        self.entries.range((topic, 0)..=(topic, u64::MAX)).map(|(_, owner)| owner)
+        self.entries.range(topic.key(0)..=topic.key(u64::MAX)).map(|(_, owner)| owner)
     }
 
     /// Adds `owner` to the record of the current context.
     fn add(py: Python<'_>, topic: Topic, owner: &Arc<Owner>) -> PyResult<()> {
         let mut record = Self::current(py)?;
         record.sweep();
-        record.entries.insert_mut((topic, owner.number), Arc::clone(owner));
+        record.entries.insert_mut(topic.key(owner.number), Arc::clone(owner));
         record.store(py)
     }
 
@@ -106,7 +117,9 @@ impl Record {
     fn sweep(&mut self) {
         let mut kept = 0;
         while kept < SWEEP_LENGTH {
-            let next = self.entries.range((self.sweep_cursor.map_or(Unbounded, Excluded), Unbounded)).next();
+            let after_cursor = self.sweep_cursor.map_or(Unbounded, Excluded);
+            let next = self.entries.range((after_cursor, Unbounded)).next();
+            // After the last entry, wrap around to the first.
             let Some((&key, owner)) = next.or_else(|| self.entries.first()) else { return };
             if self.is_needed(key, owner) {
                 kept += 1;
@@ -118,26 +131,33 @@ impl Record {
     }
 
     /// Returns whether an entry is for a held lease, or for the first of consecutive losses of a live mutex.
-    fn is_needed(&self, key @ (topic, _): Key, owner: &Owner) -> bool {
-        if owner.is_held.load(Relaxed) {
+    fn is_needed(&self, key: Key, owner: &Owner) -> bool {
+        if owner.is_held() {
             return true;
         }
-        if !matches!(topic, Topic::Slot(_)) || owner.slot.strong_count() == 0 {
+        let is_of_live_mutex = matches!(key.topic, Topic::Slot(_)) && owner.slot.strong_count() > 0;
+        if !is_of_live_mutex {
             return false;
         }
-        let previous = self.entries.range((topic, 0)..key).next_back().map(|(_, previous)| previous.as_ref());
+
+        // One entry is enough to hide later leases from this context. A superseded lease can stand in for a lost block,
+        // but not the reverse, because only the former absorbs a late release.
+        let mut older_entries = self.entries.range(key.topic.key(0)..key);
+        let previous = older_entries.next_back().map(|(_, previous)| previous.as_ref());
         if previous.is_some_and(Owner::is_superseded) {
             return false;
         }
-        let is_lost_block = |owner: &Owner| owner.may_be_lost() && !owner.is_held.load(Relaxed);
-        owner.is_superseded() || is_lost_block(owner) && !previous.is_some_and(is_lost_block)
+        if owner.is_superseded() {
+            return true;
+        }
+        owner.is_exited_lost_block() && !previous.is_some_and(Owner::is_exited_lost_block)
     }
 }
 
 /// Returns whether the current context, or one that it was copied from, has a block open on the read lock `lock_id`.
 #[pyfunction]
 pub(super) fn is_in_read_block(py: Python<'_>, lock_id: isize) -> PyResult<bool> {
-    Ok(Record::current(py)?.owners(Topic::ReadLock(lock_id)).any(|owner| owner.is_held.load(Relaxed)))
+    Ok(Record::current(py)?.owners(Topic::ReadLock(lock_id)).any(|owner| owner.is_held()))
 }
 
 /// The thread, task or greenlet that runs the caller's code.
@@ -153,22 +173,45 @@ pub(super) enum Runner {
 impl Runner {
     pub(super) fn current(py: Python<'_>) -> PyResult<Self> {
         let modules = globals(py)?.modules.bind(py);
-        let call = |module, function| -> PyResult<Option<Bound<'_, PyAny>>> {
-            let function = modules.get_item(module)?.map(|module| module.getattr_opt(function)).transpose()?.flatten();
-            Ok(function.map(|function| function.call0()).transpose()?.filter(|result| !result.is_none()))
-        };
-        if call(intern!(py, "asyncio"), intern!(py, "_get_running_loop"))?.is_some()
-            && let Some(task) = call(intern!(py, "asyncio"), intern!(py, "current_task"))?
+
+        let asyncio = intern!(py, "asyncio");
+        let running_loop = call_if_imported(modules, asyncio, intern!(py, "_get_running_loop"))?;
+        if running_loop.is_some()
+            && let Some(task) = call_if_imported(modules, asyncio, intern!(py, "current_task"))?
         {
             return Ok(Self::Task(task.as_ptr().addr()));
         }
-        Ok(match call(intern!(py, "greenlet"), intern!(py, "getcurrent"))? {
-            Some(greenlet) if !greenlet.getattr(intern!(py, "parent"))?.is_none() => {
-                Self::Greenlet(greenlet.as_ptr().addr())
+
+        if let Some(greenlet) = call_if_imported(modules, intern!(py, "greenlet"), intern!(py, "getcurrent"))? {
+            let is_main_greenlet = greenlet.getattr(intern!(py, "parent"))?.is_none();
+            if !is_main_greenlet {
+                return Ok(Self::Greenlet(greenlet.as_ptr().addr()));
             }
-            _ => Self::Thread(thread::current().id()),
-        })
+        }
+
+        Ok(Self::Thread(thread::current().id()))
     }
+}
+
+/// Returns `module.name`, or `None` if the module is not in `modules` or has no such attribute. Never imports anything.
+pub(super) fn attribute_if_imported<'py>(
+    modules: &Bound<'py, PyDict>,
+    module: &Bound<'py, PyString>,
+    name: &Bound<'py, PyString>,
+) -> PyResult<Option<Bound<'py, PyAny>>> {
+    let Some(module) = modules.get_item(module)? else { return Ok(None) };
+    module.getattr_opt(name)
+}
+
+/// Returns `module.function()`, or `None` if the function is not imported or returns Python's `None`.
+fn call_if_imported<'py>(
+    modules: &Bound<'py, PyDict>,
+    module: &Bound<'py, PyString>,
+    function: &Bound<'py, PyString>,
+) -> PyResult<Option<Bound<'py, PyAny>>> {
+    let Some(function) = attribute_if_imported(modules, module, function)? else { return Ok(None) };
+    let result = function.call0()?;
+    Ok(if result.is_none() { None } else { Some(result) })
 }
 
 /// The caller that acquired a lease. Does not keep the lease or the mutex alive.
@@ -194,11 +237,11 @@ pub(super) struct Owner {
 impl Owner {
     /// Creates an owner for the current caller, and adds it to the record of the current context.
     pub(super) fn register(py: Python<'_>, slot: &Arc<()>) -> PyResult<Arc<Self>> {
-        static LAST: AtomicU64 = AtomicU64::new(0);
+        static LAST_NUMBER: AtomicU64 = AtomicU64::new(0);
         let owner = Arc::new(Self {
             runner: Runner::current(py)?,
             thread: thread::current().id(),
-            number: LAST.fetch_add(1, Relaxed) + 1,
+            number: LAST_NUMBER.fetch_add(1, Relaxed) + 1,
             slot: Arc::downgrade(slot),
             read_lock: OnceLock::new(),
             is_held: AtomicBool::new(true),
@@ -229,9 +272,9 @@ impl Owner {
         }
         self.is_held.store(false, Relaxed);
         let mut record = Record::current(py)?;
-        let mut has_changed = record.entries.remove_mut(&(self.topic(), self.number));
+        let mut has_changed = record.entries.remove_mut(&self.topic().key(self.number));
         for &lock_id in self.read_lock.get().into_iter().flatten() {
-            has_changed |= record.entries.remove_mut(&(Topic::ReadLock(lock_id), self.number));
+            has_changed |= record.entries.remove_mut(&Topic::ReadLock(lock_id).key(self.number));
         }
         if has_changed { record.store(py) } else { Ok(()) }
     }
@@ -240,6 +283,15 @@ impl Owner {
     pub(super) fn supersede(&self) {
         self.is_superseded.store(true, Relaxed);
         self.is_held.store(false, Relaxed);
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.is_held.load(Relaxed)
+    }
+
+    /// Returns whether this owner's block has exited, and may have lost its lease.
+    fn is_exited_lost_block(&self) -> bool {
+        self.may_be_lost() && !self.is_held()
     }
 
     pub(super) fn is_superseded(&self) -> bool {
@@ -253,7 +305,7 @@ impl Owner {
     /// Returns whether this owner is the current caller. Checks the context too, because web requests share threads but
     /// not contexts.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        let is_recorded = Record::current(py)?.entries.contains_key(&(self.topic(), self.number));
+        let is_recorded = Record::current(py)?.entries.contains_key(&self.topic().key(self.number));
         Ok(is_recorded && self.runner == Runner::current(py)?)
     }
 
@@ -277,16 +329,20 @@ pub(super) struct ContextToken(Mutex<Py<PyAny>>);
 
 impl ContextToken {
     pub(super) fn current(py: Python<'_>) -> PyResult<Self> {
-        Ok(Self(Mutex::new(globals(py)?.context.call_method1(py, intern!(py, "set"), (true,))?)))
+        let token = globals(py)?.context.call_method1(py, intern!(py, "set"), (true,))?;
+        Ok(Self(Mutex::new(token)))
     }
 
     /// Returns whether the token belongs to the current context. Only the runner that created the token may call this
     /// method, because each call replaces the token.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        let (variable, token) = (&globals(py)?.context, lock(&self.0).clone_ref(py));
+        let variable = &globals(py)?.context;
+        let token = lock(&self.0).clone_ref(py);
         match variable.call_method1(py, intern!(py, "reset"), (&token,)) {
             Ok(_) => {
-                *lock(&self.0) = variable.call_method1(py, intern!(py, "set"), (true,))?;
+                // A token can be used only once. `token` keeps the old one alive until the mutex is unlocked.
+                let new_token = variable.call_method1(py, intern!(py, "set"), (true,))?;
+                *lock(&self.0) = new_token;
                 Ok(true)
             }
             Err(error) if error.is_instance_of::<PyValueError>(py) => Ok(false),
