@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use pyo3::intern;
 use pyo3::prelude::*;
-use pyo3::types::PyString;
+use pyo3::types::{PyDict, PyString};
 
-use crate::python::owner;
+use crate::python::owner::{attribute_if_imported, globals};
 
 /// Whether Python threads were greenlets at the last call to [`cooperative_select`].
 static ARE_THREADS_PATCHED: AtomicBool = AtomicBool::new(false);
@@ -26,39 +26,82 @@ pub(super) fn are_threads_patched() -> bool {
 /// A native thread without a hub has no other greenlets and may block, unless threads are patched. Starting a hub in
 /// such a thread would be unsafe: at exit, Python unwinds any daemon thread that wakes up, Rust frames included.
 pub(super) fn cooperative_select(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
-    select_if(py, |has_hub| has_hub || are_threads_patched())
+    let Some(library) = detect_library(py)? else { return Ok(None) };
+    let must_yield = library.has_hub || are_threads_patched();
+    if !must_yield {
+        return Ok(None);
+    }
+    library.import_select(py).map(Some)
 }
 
 /// Like [`cooperative_select`], but never starts a hub. For waits that cannot depend on a greenlet started later.
 pub(super) fn select_of_existing_hub(py: Python<'_>) -> PyResult<Option<Bound<'_, PyAny>>> {
-    select_if(py, |has_hub| has_hub)
-}
-
-/// Returns the `select` module of the library that applied patches, if there is one and the caller `must_yield`.
-fn select_if<'py>(py: Python<'py>, must_yield: fn(bool) -> bool) -> PyResult<Option<Bound<'py, PyAny>>> {
-    let modules = owner::globals(py)?.modules.bind(py);
-    let attribute = |module: &Bound<'py, PyString>, name| match modules.get_item(module)? {
-        Some(module) => module.getattr_opt(name),
-        None => Ok(None),
-    };
-    let patches = |module, name| PyResult::Ok(attribute(module, name)?.filter(|all| all.len().is_ok_and(|n| n > 0)));
-
-    // Hub detection relies on private names. If a library no longer has the name, assume that there is a hub.
-    let (select, are_threads_patched, has_hub) =
-        if let Some(patches) = patches(intern!(py, "gevent.monkey"), intern!(py, "saved"))? {
-            let get_hub = attribute(intern!(py, "gevent.hub"), intern!(py, "_get_hub"))?;
-            let has_hub = get_hub.map_or(Ok(true), |get_hub| get_hub.call0().map(|hub| !hub.is_none()))?;
-            (intern!(py, "gevent.select"), patches.contains(intern!(py, "_thread"))?, has_hub)
-        } else if let Some(patches) = patches(intern!(py, "eventlet.patcher"), intern!(py, "already_patched"))? {
-            let local = attribute(intern!(py, "eventlet.hubs"), intern!(py, "_threadlocal"))?;
-            let has_hub = local.map_or(Ok(true), |local| local.hasattr(intern!(py, "hub")))?;
-            (intern!(py, "eventlet.green.select"), patches.contains(intern!(py, "thread"))?, has_hub)
-        } else {
-            return Ok(None);
-        };
-    ARE_THREADS_PATCHED.store(are_threads_patched, Ordering::Relaxed);
-    if !must_yield(has_hub) {
+    let Some(library) = detect_library(py)? else { return Ok(None) };
+    if !library.has_hub {
         return Ok(None);
     }
-    modules.get_item(select)?.map_or_else(|| py.import(select).map(Bound::into_any), Ok).map(Some)
+    library.import_select(py).map(Some)
+}
+
+/// The library that has applied monkey patches: gevent or eventlet.
+struct Library<'py> {
+    /// The name of the library's cooperative `select` module.
+    select_name: &'py Bound<'py, PyString>,
+    has_patched_threads: bool,
+    /// Whether the current thread has a hub, the library's event loop. Detection relies on private names, so this is
+    /// also `true` if the library no longer has the name.
+    has_hub: bool,
+}
+
+impl<'py> Library<'py> {
+    fn import_select(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+        // Look in `sys.modules` first, because an import may run bytecode.
+        if let Some(select) = globals(py)?.modules.bind(py).get_item(self.select_name)? {
+            return Ok(select);
+        }
+        Ok(py.import(self.select_name)?.into_any())
+    }
+}
+
+/// Returns the library that has applied patches, if any, and updates [`ARE_THREADS_PATCHED`].
+fn detect_library(py: Python<'_>) -> PyResult<Option<Library<'_>>> {
+    let modules = globals(py)?.modules.bind(py);
+    let library = match detect_gevent(modules)? {
+        Some(gevent) => Some(gevent),
+        None => detect_eventlet(modules)?,
+    };
+    if let Some(library) = &library {
+        ARE_THREADS_PATCHED.store(library.has_patched_threads, Ordering::Relaxed);
+    }
+    Ok(library)
+}
+
+fn detect_gevent<'py>(modules: &Bound<'py, PyDict>) -> PyResult<Option<Library<'py>>> {
+    let py = modules.py();
+    let patches = attribute_if_imported(modules, intern!(py, "gevent.monkey"), intern!(py, "saved"))?;
+    let Some(patches) = patches.filter(has_items) else { return Ok(None) };
+
+    let has_hub = match attribute_if_imported(modules, intern!(py, "gevent.hub"), intern!(py, "_get_hub"))? {
+        Some(get_hub) => !get_hub.call0()?.is_none(),
+        None => true,
+    };
+    let has_patched_threads = patches.contains(intern!(py, "_thread"))?;
+    Ok(Some(Library { select_name: intern!(py, "gevent.select"), has_patched_threads, has_hub }))
+}
+
+fn detect_eventlet<'py>(modules: &Bound<'py, PyDict>) -> PyResult<Option<Library<'py>>> {
+    let py = modules.py();
+    let patches = attribute_if_imported(modules, intern!(py, "eventlet.patcher"), intern!(py, "already_patched"))?;
+    let Some(patches) = patches.filter(has_items) else { return Ok(None) };
+
+    let has_hub = match attribute_if_imported(modules, intern!(py, "eventlet.hubs"), intern!(py, "_threadlocal"))? {
+        Some(thread_local) => thread_local.hasattr(intern!(py, "hub"))?,
+        None => true,
+    };
+    let has_patched_threads = patches.contains(intern!(py, "thread"))?;
+    Ok(Some(Library { select_name: intern!(py, "eventlet.green.select"), has_patched_threads, has_hub }))
+}
+
+fn has_items(collection: &Bound<'_, PyAny>) -> bool {
+    collection.len().is_ok_and(|length| length > 0)
 }

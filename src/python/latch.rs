@@ -30,12 +30,13 @@ impl Latch {
     }
 
     fn wait(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
-        let opened = Arc::clone(&self.0);
+        let latch = Arc::clone(&self.0);
         let timeout = Duration::try_from_secs_f64(seconds).unwrap_or_default();
         let pool = POOL.current();
-        match waiting::wait_for(py, pool, timeout, async move {
-            opened.wait().await;
-        }) {
+        let opened = async move {
+            latch.wait().await;
+        };
+        match waiting::wait_for(py, pool, timeout, opened) {
             // Another greenlet forked. Unlike an operation, this wait can simply return early in the child.
             Err(error) if !pool.is_current() && error.is_instance_of::<PyRuntimeError>(py) => Ok(()),
             result => result,

@@ -39,25 +39,33 @@ pub(super) struct Caller<'a> {
     is_interruptible: bool,
 }
 
-/// A no-op Python function, and `sys.is_finalizing`. Set by [`prepare`] at import, because lookups fail during
-/// shutdown.
-static TOOLS: PyOnceLock<(Py<PyAny>, Py<PyAny>)> = PyOnceLock::new();
+/// The Python functions that waits call.
+struct PythonFunctions {
+    /// `lambda: None`.
+    no_op: Py<PyAny>,
+    /// `sys.is_finalizing`.
+    is_finalizing: Py<PyAny>,
+}
+
+/// Set by [`prepare`] at import, because lookups fail during shutdown.
+static FUNCTIONS: PyOnceLock<PythonFunctions> = PyOnceLock::new();
 
 /// Records the importing thread, and caches the Python objects that later waits need.
 pub(super) fn prepare(py: Python<'_>) -> PyResult<()> {
     IMPORTING_THREAD.get_or_init(|| thread::current().id());
-    let make = || -> PyResult<_> {
-        let nothing = py.eval(c"lambda: None", Some(&PyDict::new(py)), None)?;
-        Ok((nothing.unbind(), py.import("sys")?.getattr("is_finalizing")?.unbind()))
-    };
-    TOOLS.get_or_try_init(py, make).map(drop)
+    FUNCTIONS.get_or_try_init(py, || -> PyResult<_> {
+        let no_op = py.eval(c"lambda: None", Some(&PyDict::new(py)), None)?.unbind();
+        let is_finalizing = py.import("sys")?.getattr("is_finalizing")?.unbind();
+        Ok(PythonFunctions { no_op, is_finalizing })
+    })?;
+    Ok(())
 }
 
 impl<'a> Caller<'a> {
     /// Returns the current caller, in the process of `pool`.
     pub(super) fn current(py: Python<'_>, pool: &'a Arc<ProcessPool>) -> PyResult<Self> {
-        let is_finalizing = match TOOLS.get(py) {
-            Some((_, is_finalizing)) => is_finalizing.call0(py)?.is_truthy(py)?,
+        let is_finalizing = match FUNCTIONS.get(py) {
+            Some(functions) => functions.is_finalizing.call0(py)?.is_truthy(py)?,
             None => true,
         };
         Ok(Self { pool, is_interruptible: !is_finalizing })
@@ -69,8 +77,8 @@ impl<'a> Caller<'a> {
         if self.is_interruptible {
             debug_log::write_overdue(py, self.pool.event_log())?;
             py.check_signals()?;
-            if let Some((nothing, _)) = TOOLS.get(py) {
-                nothing.call0(py)?;
+            if let Some(functions) = FUNCTIONS.get(py) {
+                functions.no_op.call0(py)?;
             }
         }
         self.check_not_forked()
@@ -88,18 +96,24 @@ impl<'a> Caller<'a> {
         if !self.is_interruptible {
             return Ok(());
         }
-        // If attaching fails, the process is exiting and no Python object may be touched, so park forever.
-        Python::try_attach(|py| self.check_interrupts(py)).unwrap_or_else(|| {
-            loop {
-                thread::park();
-            }
-        })
+        if let Some(result) = Python::try_attach(|py| self.check_interrupts(py)) {
+            return result;
+        }
+        // The process is exiting and no Python object may be touched, so park forever.
+        loop {
+            thread::park();
+        }
     }
 
+    /// Waits in `poll(2)`, and runs the handlers of a signal that interrupts the wait. Returns `false` on timeout.
     fn poll(self, sources: &[Arc<Source>], timeout: Duration) -> PyResult<bool> {
         match blocking::poll(sources, timeout) {
-            Err(Errno::INTR) => self.check_interrupts_detached().map(|()| true),
-            other => other.map_err(|error| std::io::Error::from(error).into()),
+            Ok(is_ready) => Ok(is_ready),
+            Err(Errno::INTR) => {
+                self.check_interrupts_detached()?;
+                Ok(true)
+            }
+            Err(error) => Err(std::io::Error::from(error).into()),
         }
     }
 
@@ -107,10 +121,10 @@ impl<'a> Caller<'a> {
     /// run immediately. See [`blocking::with_signal_checks`] for signals that arrive just before the wait.
     pub(super) fn detached_wait(self) -> impl FnMut(&[Arc<Source>], Duration) -> PyResult<()> {
         let needs_checks = cfg!(windows) && IMPORTING_THREAD.get() == Some(&thread::current().id());
-        let longest = if needs_checks { SIGNAL_CHECK_INTERVAL } else { Duration::MAX };
+        let longest_wait = if needs_checks { SIGNAL_CHECK_INTERVAL } else { Duration::MAX };
         // After a long wait, check that the interpreter still exists before returning to Python.
         with_chained_errors(blocking::with_signal_checks(
-            longest,
+            longest_wait,
             move |sources, timeout| self.poll(sources, timeout),
             move || self.check_interrupts_detached(),
         ))
@@ -126,28 +140,51 @@ impl<'a> Caller<'a> {
     ) -> PyResult<()> {
         debug_log::write_overdue(select.py(), self.pool.event_log())?;
         credentials::start_greenlets();
-        let any = combined_descriptor(sources);
-        let (reading, writing) = match &any {
-            Some(any) => (vec![any.as_raw_fd()], vec![]),
-            None => (raw_descriptors(sources, Source::wants_read), raw_descriptors(sources, Source::wants_write)),
-        };
-        // gevent's `select` rejects descriptors of 1024 and above, so use gevent's `poll`. eventlet has no such limit,
-        // and no `poll`.
-        if let Some(poll) = select.getattr_opt("poll")?.filter(|poll| !poll.is_instance_of::<PyCFunction>()) {
-            let poller = poll.call0()?;
-            for fd in reading.iter().chain(&writing) {
-                let flag =
-                    |fds: &[RawFd], name| if fds.contains(fd) { select.getattr(name)?.extract() } else { Ok(0_i32) };
-                poller.call_method1("register", (fd, flag(&reading, "POLLIN")? | flag(&writing, "POLLOUT")?))?;
-            }
-            poller.call_method1("poll", (timeout.as_secs_f64() * 1000.0,))?;
+
+        let combined = combined_descriptor(sources);
+        if let Some(combined) = &combined {
+            yield_until_ready(select, &[combined.as_raw_fd()], &[], timeout)?;
         } else {
-            select.call_method1("select", (reading, writing, Vec::<RawFd>::new(), timeout.as_secs_f64()))?;
+            let reading = raw_descriptors(sources, Source::wants_read);
+            let writing = raw_descriptors(sources, Source::wants_write);
+            yield_until_ready(select, &reading, &writing, timeout)?;
         }
         self.check_not_forked()?; // another greenlet may have forked
+
+        // Find out which sources are ready, and wake their tasks.
         blocking::poll(sources, Duration::ZERO).map_err(std::io::Error::from)?;
         Ok(())
     }
+}
+
+/// Lets other greenlets run until a descriptor is ready or `timeout` elapses. `select` is the cooperative module.
+fn yield_until_ready(
+    select: &Bound<'_, PyAny>,
+    reading: &[RawFd],
+    writing: &[RawFd],
+    timeout: Duration,
+) -> PyResult<()> {
+    // gevent's `select` rejects descriptors of 1024 and above, so use gevent's `poll`. eventlet has no such limit, and
+    // no `poll` of its own.
+    let cooperative_poll = select.getattr_opt("poll")?.filter(|poll| !poll.is_instance_of::<PyCFunction>());
+    let Some(poll) = cooperative_poll else {
+        select.call_method1("select", (reading, writing, Vec::<RawFd>::new(), timeout.as_secs_f64()))?;
+        return Ok(());
+    };
+
+    let poller = poll.call0()?;
+    for fd in reading.iter().chain(writing) {
+        let mut events = 0;
+        if reading.contains(fd) {
+            events |= select.getattr("POLLIN")?.extract::<i32>()?;
+        }
+        if writing.contains(fd) {
+            events |= select.getattr("POLLOUT")?.extract::<i32>()?;
+        }
+        poller.call_method1("register", (fd, events))?;
+    }
+    poller.call_method1("poll", (timeout.as_secs_f64() * 1000.0,))?;
+    Ok(())
 }
 
 /// Wraps `wait` so that each exception has the previous one as `__context__`, because only the last one is raised.
@@ -182,9 +219,10 @@ pub(super) fn wait_for(
     let caller = Caller::current(py, pool)?;
     let mut session = pool.wake_session();
     let operation = |context: SessionContext, cancel: Cancel| async move {
-        select(select(pin!(event), cancel), context.handle().sleep(timeout)).await;
+        context.handle().timeout(timeout, select(pin!(event), cancel)).await;
     };
-    let ended = if let Some(select) = greenlets::select_of_existing_hub(py)? {
+
+    let completion = if let Some(select) = greenlets::select_of_existing_hub(py)? {
         session.handle().enable_remote_wake(None);
         blocking::run(&mut session, getpid(), operation, |sources, timeout| {
             caller.wait_cooperatively(&select, sources, timeout)
@@ -193,7 +231,7 @@ pub(super) fn wait_for(
         session.handle().enable_remote_wake(blocking::host_waker());
         py.detach(|| blocking::run(&mut session, getpid(), operation, caller.detached_wait()))
     };
-    match ended {
+    match completion {
         Completion::Finished(()) => Ok(()),
         Completion::Interrupted((), error) | Completion::Abandoned(error) => Err(error),
     }
@@ -211,14 +249,14 @@ fn raw_descriptors(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) ->
 #[cfg(target_os = "linux")]
 fn combined_descriptor(sources: &[Arc<Source>]) -> Option<Descriptor<OwnedFd>> {
     use rustix::event::epoll::{CreateFlags, EventData, EventFlags, add, create};
-    let all = Descriptor::new(create(CreateFlags::CLOEXEC).ok()?);
+    let epoll = Descriptor::new(create(CreateFlags::CLOEXEC).ok()?);
     for source in sources {
         let mut interest = EventFlags::empty();
         interest.set(EventFlags::IN, source.wants_read());
         interest.set(EventFlags::OUT, source.wants_write());
-        add(&*all, source.socket(), EventData::new_u64(0), interest).ok()?;
+        add(&*epoll, source.socket(), EventData::new_u64(0), interest).ok()?;
     }
-    Some(all)
+    Some(epoll)
 }
 
 #[cfg(not(target_os = "linux"))]
