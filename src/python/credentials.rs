@@ -12,7 +12,7 @@ use pyo3::types::{PyCFunction, PyModule};
 use crate::host::per_process::PerProcess;
 use crate::master::endpoint::{Credentials, Login};
 use crate::python::greenlets;
-use crate::runtime::{Handle, SocketWaker, lock, socket_waker};
+use crate::runtime::{Handle, SocketWaker, WakeReceiver, lock, socket_waker};
 
 type LoginSlot = Arc<Mutex<io::Result<Login>>>;
 
@@ -27,6 +27,7 @@ type LoginSlot = Arc<Mutex<io::Result<Login>>>;
 /// starts the Python thread instead.
 pub(super) struct CredentialProvider {
     function: Arc<Py<PyAny>>,
+    /// Identifies the provider. Endpoints share connections only if their providers have the same ID.
     id: usize,
 }
 
@@ -34,6 +35,7 @@ pub(super) struct CredentialProvider {
 struct CredentialRequest {
     function: Arc<Py<PyAny>>,
     result: LoginSlot,
+    /// Woken once `result` is set.
     done: Arc<SocketWaker>,
 }
 
@@ -48,21 +50,9 @@ impl Credentials for CredentialProvider {
 
     fn fetch(&self, handle: &Handle) -> BoxFuture<'static, io::Result<Login>> {
         let result = Arc::new(Mutex::new(no_credentials()));
-        let begun = socket_waker(handle).and_then(|(done, receiver)| {
-            let request = CredentialRequest {
-                function: Arc::clone(&self.function),
-                result: Arc::clone(&result),
-                done: Arc::new(done),
-            };
-            if greenlets::are_threads_patched() {
-                lock(REQUESTS.current()).push(request);
-            } else {
-                thread::Builder::new().name("redlock-login".into()).spawn(|| request.start())?;
-            }
-            Ok(receiver)
-        });
+        let receiver = self.start_request(handle, &result);
         async move {
-            begun?.woken().await;
+            receiver?.woken().await;
             mem::replace(&mut *lock(&result), no_credentials())
         }
         .boxed()
@@ -73,26 +63,45 @@ impl CredentialProvider {
     pub(super) fn new(function: Py<PyAny>, id: Option<usize>) -> Self {
         Self { id: id.unwrap_or(function.as_ptr().addr()), function: Arc::new(function) }
     }
+
+    /// Arranges for the provider to be called. Returns a receiver that is woken once `result` is set.
+    fn start_request(&self, handle: &Handle, result: &LoginSlot) -> io::Result<WakeReceiver> {
+        let (done, receiver) = socket_waker(handle)?;
+        let request = CredentialRequest {
+            function: Arc::clone(&self.function),
+            result: Arc::clone(result),
+            done: Arc::new(done),
+        };
+        if greenlets::are_threads_patched() {
+            lock(REQUESTS.current()).push(request);
+        } else {
+            thread::Builder::new().name("redlock-login".into()).spawn(|| request.start())?;
+        }
+        Ok(receiver)
+    }
 }
 
 /// Starts a greenlet in the current thread for each pending credential request.
 pub(super) fn start_greenlets() {
     if greenlets::are_threads_patched() {
         let requests = mem::take(&mut *lock(REQUESTS.current()));
-        requests.into_iter().for_each(CredentialRequest::start);
+        for request in requests {
+            request.start();
+        }
     }
 }
 
 impl CredentialRequest {
+    /// Calls the provider in a new Python thread, or fails the request if no thread can be started.
     fn start(self) {
         // Attaching fails once the interpreter is shutting down.
-        let why = match Python::try_attach(|py| self.start_thread(py)) {
+        let cause = match Python::try_attach(|py| self.start_thread(py)) {
             Some(Ok(())) => return,
             Some(Err(error)) => error.to_string(),
             None => "the interpreter is shutting down".to_owned(),
         };
-        let why = format!("cannot start a thread for the credential provider: {why}");
-        *lock(&self.result) = Err(io::Error::other(why));
+        let message = format!("cannot start a thread for the credential provider: {cause}");
+        *lock(&self.result) = Err(io::Error::other(message));
         self.done.wake();
     }
 
@@ -109,7 +118,9 @@ impl CredentialRequest {
             done.wake();
             Ok(())
         })?;
-        thread_module(py)?.getattr("start_new_thread")?.call1((&*self.function, (callback,))).map(drop)
+        let start_new_thread = thread_module(py)?.getattr("start_new_thread")?;
+        start_new_thread.call1((&*self.function, (callback,)))?;
+        Ok(())
     }
 }
 
