@@ -56,7 +56,8 @@ impl Endpoint {
             (None, Some(service)) => parse_sentinels(service, sentinels.unwrap_or_default())?,
             (None, None) => Address::Tcp { host: parse_host(host)?, port: parse_port(port)? },
         };
-        let provider = |ask| Arc::new(CredentialProvider::new(ask, credentials_id)) as Arc<dyn endpoint::Credentials>;
+        let provider =
+            |function| Arc::new(CredentialProvider::new(function, credentials_id)) as Arc<dyn endpoint::Credentials>;
         Ok(Self(Arc::new(endpoint::Endpoint {
             address,
             seeds: seeds.unwrap_or_default(),
@@ -154,8 +155,9 @@ fn parse_seconds(name: &str, value: Option<f64>) -> PyResult<Option<Duration>> {
 fn parse_keepalive(enabled: bool, options: HashMap<String, i64>) -> PyResult<Keepalive> {
     let mut keepalive = Keepalive { enabled, ..Keepalive::default() };
     for (option, value) in options {
-        let positive = u32::try_from(value).ok().filter(|&value| value > 0 || option == "TCP_USER_TIMEOUT");
-        let value = positive.ok_or_else(|| {
+        let allows_zero = option == "TCP_USER_TIMEOUT";
+        let checked = u32::try_from(value).ok().filter(|&value| value > 0 || allows_zero);
+        let value = checked.ok_or_else(|| {
             PyValueError::new_err(format!("socket_keepalive_options {option}: {value}: expected more than 0"))
         })?;
         match option.as_str() {

@@ -53,41 +53,22 @@ impl Options {
             owner: Vec::new(),
             on_lost: None,
         };
-        let mut plain_ttl = None;
+
+        // The `ttl` argument, if it is a plain number and so does not state its unit.
+        let mut unitless_ttl = None;
         for (name, value) in options.into_iter().flatten() {
             let name = name.cast::<PyString>()?.to_str()?;
-            let value = &value;
-            let seconds = || match value.cast::<PyBool>() {
-                Ok(_) => Err(wrong_type(name, "a number of seconds or a timedelta", value)),
-                Err(_) => duration(name, value),
-            };
-            let time = || (!value.is_none()).then(seconds).transpose();
-            let flag = || value.extract().map_err(|_| wrong_type(name, "True or False", value));
-            match name {
-                "ttl" => {
-                    this.ttl = seconds()?;
-                    plain_ttl = (!value.is_instance_of::<PyDelta>()).then(|| value.clone());
-                }
-                "timeout" => this.timeout = time()?.map_or(f64::INFINITY, |timeout| timeout.as_secs_f64()),
-                "renew" => this.renew = flag()?,
-                "min_hold" => this.min_hold = time()?,
-                "max_hold" => this.max_hold = time()?,
-                "fencing" => this.fencing = flag()?,
-                "owner" | "on_lost" if value.is_none() => {}
-                "owner" => this.owner = parse_owner(value)?,
-                "on_lost" if value.is_callable() => this.on_lost = Some(value.clone().unbind()),
-                "on_lost" => return Err(wrong_type(name, "callable", value)),
-                _ => {
-                    return Err(PyTypeError::new_err(format!("unknown lock option '{name}': expected one of {NAMES}")));
-                }
+            this.set(name, &value)?;
+            if name == "ttl" && !value.is_instance_of::<PyDelta>() {
+                unitless_ttl = Some(value);
             }
         }
-        if let Some(ttl) = plain_ttl.filter(|_| this.renew && this.ttl >= SUSPICIOUS_TTL) {
-            let why = "the unit is seconds, and a renewed lock does not need a long TTL";
-            let remedy = format!("pass timedelta(seconds={ttl}) if this is intended");
-            return Err(PyValueError::new_err(format!("ttl={ttl} looks like milliseconds: {why}; {remedy}")));
+
+        if let Some(ttl) = unitless_ttl {
+            this.check_ttl_unit(&ttl)?;
         }
-        this.check_combination().map(|()| this)
+        this.check_combination()?;
+        Ok(this)
     }
 
     /// Whether the engine must change the lock's TTL after acquisition, for renewal or for `min_hold`.
@@ -107,28 +88,84 @@ impl Options {
 }
 
 impl Options {
-    fn check_combination(&self) -> PyResult<()> {
-        let mistake = match (self.min_hold, self.max_hold) {
-            (Some(least), Some(most)) if least > most => {
-                format!("min_hold must be at most max_hold ({most:?}), not {least:?}")
+    /// Validates and stores one keyword argument.
+    fn set(&mut self, name: &str, value: Object<'_, '_>) -> PyResult<()> {
+        match name {
+            "ttl" => self.ttl = parse_duration(name, value)?,
+            "timeout" => {
+                let timeout = parse_optional_duration(name, value)?;
+                self.timeout = timeout.map_or(f64::INFINITY, |timeout| timeout.as_secs_f64());
             }
-            (_, most) if !self.renew && (most.is_some() || self.on_lost.is_some()) => {
-                "max_hold and on_lost require automatic renewal; remove renew=False".to_owned()
-            }
-            _ => return Ok(()),
-        };
-        Err(PyValueError::new_err(mistake))
+            "renew" => self.renew = parse_flag(name, value)?,
+            "min_hold" => self.min_hold = parse_optional_duration(name, value)?,
+            "max_hold" => self.max_hold = parse_optional_duration(name, value)?,
+            "fencing" => self.fencing = parse_flag(name, value)?,
+            "owner" | "on_lost" if value.is_none() => {}
+            "owner" => self.owner = parse_owner(value)?,
+            "on_lost" if value.is_callable() => self.on_lost = Some(value.clone().unbind()),
+            "on_lost" => return Err(wrong_type(name, "callable", value)),
+            _ => return Err(PyTypeError::new_err(format!("unknown lock option '{name}': expected one of {NAMES}"))),
+        }
+        Ok(())
     }
+
+    /// Rejects a TTL that was probably meant as milliseconds. `ttl` is the number that the caller passed.
+    fn check_ttl_unit(&self, ttl: Object<'_, '_>) -> PyResult<()> {
+        if self.renew && self.ttl >= SUSPICIOUS_TTL {
+            let why = "the unit is seconds, and a renewed lock does not need a long TTL";
+            let fix = format!("pass timedelta(seconds={ttl}) if this is intended");
+            return Err(PyValueError::new_err(format!("ttl={ttl} looks like milliseconds: {why}; {fix}")));
+        }
+        Ok(())
+    }
+
+    /// Rejects options that contradict each other.
+    fn check_combination(&self) -> PyResult<()> {
+        if let Some(min_hold) = self.min_hold
+            && let Some(max_hold) = self.max_hold
+            && min_hold > max_hold
+        {
+            let message = format!("min_hold must be at most max_hold ({max_hold:?}), not {min_hold:?}");
+            return Err(PyValueError::new_err(message));
+        }
+
+        let needs_renewal = self.max_hold.is_some() || self.on_lost.is_some();
+        if needs_renewal && !self.renew {
+            return Err(PyValueError::new_err("max_hold and on_lost require automatic renewal; remove renew=False"));
+        }
+        Ok(())
+    }
+}
+
+/// Like [`duration`], but rejects a `bool`, which Python would treat as 0 or 1.
+fn parse_duration(name: &str, value: Object<'_, '_>) -> PyResult<Duration> {
+    if value.is_instance_of::<PyBool>() {
+        return Err(wrong_type(name, "a number of seconds or a timedelta", value));
+    }
+    duration(name, value)
+}
+
+fn parse_optional_duration(name: &str, value: Object<'_, '_>) -> PyResult<Option<Duration>> {
+    if value.is_none() {
+        return Ok(None);
+    }
+    parse_duration(name, value).map(Some)
+}
+
+fn parse_flag(name: &str, value: Object<'_, '_>) -> PyResult<bool> {
+    value.extract().map_err(|_| wrong_type(name, "True or False", value))
 }
 
 fn parse_owner(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
     if !owner.is_instance_of::<PyString>() {
         return Err(wrong_type("owner", "a str", owner));
     }
-    let label = if owner.call_method0("isprintable")?.is_truthy()? { encode("owner", owner)? } else { Vec::new() };
-    if !(1..=MAX_OWNER).contains(&label.len()) {
-        let expected = format!("1 to {MAX_OWNER} bytes of printable text");
-        return Err(PyValueError::new_err(format!("owner must be {expected}, not {}", short_repr(owner))));
+    if owner.call_method0("isprintable")?.is_truthy()? {
+        let label = encode("owner", owner)?;
+        if (1..=MAX_OWNER).contains(&label.len()) {
+            return Ok(label);
+        }
     }
-    Ok(label)
+    let expected = format!("1 to {MAX_OWNER} bytes of printable text");
+    Err(PyValueError::new_err(format!("owner must be {expected}, not {}", short_repr(owner))))
 }
