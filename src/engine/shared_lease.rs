@@ -91,7 +91,7 @@ impl Snapshot {
         Self {
             loss: lease.loss(),
             has_ended: lease.has_ended(),
-            has_release_begun: lease.is_released(),
+            has_release_begun: lease.has_release_begun(),
             has_release_ended: lease.has_release_ended(),
         }
     }

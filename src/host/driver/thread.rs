@@ -377,7 +377,7 @@ impl DriverThread {
     /// one.
     fn start_job(&mut self, Job { pool, mut kind }: Job) {
         let borrowed = match &mut kind {
-            JobKind::Renew(renewal) if renewal.lease.with(|state| state.is_released()) => return,
+            JobKind::Renew(renewal) if renewal.lease.with(|state| state.has_release_begun()) => return,
             JobKind::EnsureRelease { lease, .. } if lease.is_release_confirmed() => return,
             JobKind::Renew(renewal) => {
                 renewal.is_active = true;
