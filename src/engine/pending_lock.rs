@@ -106,7 +106,7 @@ impl PendingLock {
     /// grant only if the master grants every resource.
     pub(super) async fn request_vote(self: Arc<Self>, master: Arc<Master>, index: usize) -> Result<FencedGrant, Error> {
         let vote = self.request_all_resources(&master, index).await;
-        master.log_reply("lock", &self.lock_state, vote.as_ref().map(|(grant, _)| grant));
+        master.log_reply("lock", &self.lock_state, vote.as_ref().map(|vote| &vote.grant));
         vote
     }
 
@@ -115,7 +115,7 @@ impl PendingLock {
         let replies =
             for_all_resources(&self.lock_state.resources, |resource| self.request_resource(resource, master, index))
                 .await?;
-        let is_granted = replies.iter().all(|(grant, _)| *grant == Grant::Granted);
+        let is_granted = replies.iter().all(|reply| reply.grant == Grant::Granted);
 
         // A server that cannot write rejects `SET NX` even if the key exists, so any vote on a `SET` shows that writes
         // work. A script can refuse the lock without writing.
@@ -133,7 +133,8 @@ impl PendingLock {
             lock(&self.state).granted.push(index);
         }
 
-        Ok((is_granted.into(), replies.into_iter().filter_map(|(_, reply)| reply).reduce(Reply::and)))
+        let fence = replies.into_iter().filter_map(|reply| reply.fence).reduce(Reply::and);
+        Ok(FencedGrant { grant: is_granted.into(), fence })
     }
 
     /// Returns whether the lock is acquired by a script with several keys, instead of a plain `SET`.
@@ -192,10 +193,13 @@ impl PendingLock {
             return Err(error); // this reply revealed the quarantine
         }
         match response.reply.map_err(|reply| acquire_error(reply, self.lock_state.mode, self.proposal))? {
-            (Grant::Refused, None) if response.was_resent && !self.lock_state.has_custom_key => {
-                Ok((self.check_own_value(resource, master).await?, None))
+            FencedGrant { grant: Grant::Refused, fence: None }
+                if response.was_resent && !self.lock_state.has_custom_key =>
+            {
+                let grant = self.check_own_value(resource, master).await?;
+                Ok(FencedGrant { grant, fence: None })
             }
-            reply @ (Grant::Refused, _) => Ok(reply),
+            reply if reply.grant == Grant::Refused => Ok(reply),
             reply => replication.confirm().await.map(|()| reply),
         }
     }
@@ -228,7 +232,8 @@ impl PendingLock {
 
     /// Returns whether a master granted the lock, or was sent the request and has not replied yet.
     pub(super) fn may_have_granted(&self, index: usize, reply: &Result<FencedGrant, Error>) -> bool {
-        self.lock_state.at(index).was_sent() && matches!(reply, Ok((Grant::Granted, _)) | Err(Error::NotAwaited))
+        self.lock_state.at(index).was_sent()
+            && matches!(reply, Ok(FencedGrant { grant: Grant::Granted, .. }) | Err(Error::NotAwaited))
     }
 
     /// Proposes a new fencing token to one master, and returns whether the master accepted it for every resource.
@@ -258,7 +263,7 @@ impl PendingLock {
 
     /// Tallies the replies so far to the proposed token. Returns `None` if fencing was not requested.
     pub(super) fn ballot(&self, fanout: &Fanout<FencedGrant>) -> Option<Ballot> {
-        let replies = fanout.replies.iter().flatten().filter_map(|(_, reply)| *reply);
+        let replies = fanout.replies.iter().flatten().filter_map(|reply| reply.fence);
         Some(Ballot::count(self.proposal?, replies, fanout.awaited_count(), fanout.quorum))
     }
 
@@ -293,7 +298,7 @@ impl PendingLock {
         token: Option<Token>,
     ) -> Option<Repair> {
         match reply {
-            Ok((Grant::Granted, _)) | Err(Error::Unfenced(_)) => None,
+            Ok(FencedGrant { grant: Grant::Granted, .. }) | Err(Error::Unfenced(_)) => None,
             _ => Some(self.backfill(master, self.lock_state.status().valid_until?, token)),
         }
     }
