@@ -194,7 +194,7 @@ impl redlock::engine::repair_queue::Background for Background {
         true
     }
 
-    fn drain(&self) {
+    fn poll_idle_sessions(&self) {
         open(&self.actions).looking.insert(self.client);
     }
 }
