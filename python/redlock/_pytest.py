@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 def _redlock_reset() -> "Iterator[None]":
     """Reset the ``memory://`` servers after each test. Leases held by wider-scoped fixtures are preserved."""
     testing = sys.modules.get("redlock.testing")
-    earlier = testing.MemoryServers.shared()._backend.leases() if testing else []
+    earlier_leases = testing.MemoryServers.shared()._backend.leases() if testing else []
     yield
     if testing := sys.modules.get("redlock.testing"):
-        testing.MemoryServers.shared()._reset_except(earlier)
+        testing.MemoryServers.shared()._reset_except(earlier_leases)
 
 
 @pytest.fixture
