@@ -88,7 +88,7 @@ impl Client {
         let work =
             |masters: SessionContext, _: Cancel| async move { release(&masters, &lock_state, Subject::Lock).await };
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-        let answers = finished(self.pool.current().run(Some(&key), REPLY_TIMEOUT, work, wait));
+        let answers = finished(self.pool.current().run_ignoring_limits(Some(&key), REPLY_TIMEOUT, work, wait));
         assert_eq!(release::failure_reason(&answers, self.quorum), None, "{answers:?}");
     }
 }
@@ -164,7 +164,7 @@ fn renew(client: &Client) {
     let (key, shared) = (lease.lock_state().key.clone(), Arc::clone(&lease));
     let work = |masters: SessionContext, _: Cancel| async move { shared.release(&masters).await };
     let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-    finished(client.pool.current().run(Some(&key), REPLY_TIMEOUT, work, wait));
+    finished(client.pool.current().run_ignoring_limits(Some(&key), REPLY_TIMEOUT, work, wait));
     let next = client.acquire("lease", TTL, None).expect("the lock should be released");
     client.release(&next.lock_state);
     println!("renewed a lease for 4 times its TTL");
