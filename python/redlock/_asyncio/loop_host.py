@@ -159,8 +159,8 @@ class LoopHost:
 
         async def send() -> None:
             async with slots:
-                reply = await delegate.respond_async(client_call.request)
-                client_call.reply(reply)
+                # Don't store the reply in a variable: it may be an exception whose traceback refers to this frame.
+                client_call.reply(await delegate.respond_async(client_call.request))
 
         def on_done(task: asyncio.Task[None]) -> None:
             timer.cancel()
