@@ -97,7 +97,7 @@ pub fn ownership(masters: &[Ownership], quorum: usize) -> Ownership {
     let count = |kind| masters.iter().filter(|&&ownership| ownership == kind).count();
     match verdict(count(Ownership::Held), count(Ownership::Unknown), quorum) {
         Verdict::Granted => Ownership::Held,
-        Verdict::Denied => Ownership::Lost,
+        Verdict::NoQuorum => Ownership::Lost,
         Verdict::Open => Ownership::Unknown,
     }
 }
@@ -110,7 +110,7 @@ pub enum Verdict {
     /// A quorum voted in favor.
     Granted,
     /// A quorum can no longer be reached.
-    Denied,
+    NoQuorum,
 }
 
 /// Returns the verdict when `granted` masters have voted in favor and `open` more still may.
@@ -119,7 +119,7 @@ pub const fn verdict(granted: usize, open: usize, quorum: usize) -> Verdict {
     if granted >= quorum {
         Verdict::Granted
     } else if granted + open < quorum {
-        Verdict::Denied
+        Verdict::NoQuorum
     } else {
         Verdict::Open
     }
@@ -198,7 +198,7 @@ mod tests {
     fn verdict_is_reached_early() {
         assert_eq!(verdict(0, 3, 2), Verdict::Open);
         assert_eq!(verdict(0, 2, 2), Verdict::Open);
-        assert_eq!(verdict(0, 1, 2), Verdict::Denied);
+        assert_eq!(verdict(0, 1, 2), Verdict::NoQuorum);
         assert_eq!(verdict(2, 1, 2), Verdict::Granted);
     }
 
@@ -247,7 +247,7 @@ mod tests {
                 let granted = votes[..seen].iter().filter(|&&vote| vote).count();
                 let now = verdict(granted, votes.len() - seen, quorum);
                 prop_assert_eq!(now == Verdict::Granted, 2 * granted > votes.len());
-                prop_assert_eq!(now == Verdict::Denied, 2 * (seen - granted) >= votes.len());
+                prop_assert_eq!(now == Verdict::NoQuorum, 2 * (seen - granted) >= votes.len());
                 prop_assert!(decided == Verdict::Open || decided == now);
                 decided = now;
             }

@@ -147,7 +147,7 @@ async fn send_release(
         let command = lock_state.release_command(method, resource, now);
         let reply = connection.call_and_parse(&command, None, |reply| lock_state.script.check(reply)).await?;
         match reply {
-            Err(BadReply::Refused(error)) if method.is_refused_by(&error) => {
+            Err(BadReply::Rejected(error)) if method.is_rejected_by(&error) => {
                 connection.learn(|server| server.compare_command = CompareAndDelete::Eval);
             }
             reply => return Ok(reply.and_then(|value| script::parse(value, script::parse_release))),

@@ -22,7 +22,7 @@ use crate::master::{Master, Purpose, Response};
 use crate::quorum::Verdict;
 use crate::runtime::{Handle, lock};
 use crate::timing::TRYAGAIN_DELAY;
-use crate::wire::fence::{self, Ballot, Reply};
+use crate::wire::fence::{self, Ballot, FenceReply};
 use crate::wire::mode::Mode;
 use crate::wire::script::{BadReply, Grant};
 use crate::wire::shared;
@@ -133,7 +133,7 @@ impl PendingLock {
             lock(&self.state).granted.push(index);
         }
 
-        let fence = replies.into_iter().filter_map(|reply| reply.fence).reduce(Reply::and);
+        let fence = replies.into_iter().filter_map(|reply| reply.fence).reduce(FenceReply::and);
         Ok(FencedGrant { grant: is_granted.into(), fence })
     }
 
@@ -175,7 +175,7 @@ impl PendingLock {
         let response = loop {
             match master.call(Purpose::Acquire, resource, exchange, still_needed).await {
                 // A multi-key script cannot run during slot migration. Retry; to the round, the master just looks slow.
-                Ok(Response { reply: Err(BadReply::Refused(error)), .. })
+                Ok(Response { reply: Err(BadReply::Rejected(error)), .. })
                     if self.uses_script() && matches!(error.code(), "ASK" | "TRYAGAIN") =>
                 {
                     self.handle.sleep(TRYAGAIN_DELAY).await;
@@ -245,7 +245,7 @@ impl PendingLock {
     }
 
     /// Proposes the token for one resource. With `min_replicas`, the reply counts only once the write is replicated.
-    async fn propose_for(&self, resource: &[u8], master: &Master, token: u64) -> Result<Reply, Error> {
+    async fn propose_for(&self, resource: &[u8], master: &Master, token: u64) -> Result<FenceReply, Error> {
         let call = fence::Invocation::bump(resource, &self.lock_state.key, self.ttl_ms, token);
         let send = |connection| run_fencing(connection, |tagged| call.command(tagged), None, || true);
         let replication = master.replication();

@@ -102,8 +102,8 @@ async fn scan_batch(
         match value? {
             Ok(Some(Stored::String(value))) if key::may_be_key(&value) => found.push(name),
             Ok(_) => {}
-            Err(BadReply::Refused(error)) if is_redirection(&error) => found.push(name), // slot is migrating
-            Err(BadReply::Refused(error)) if is_key_denied(&error) => {}
+            Err(BadReply::Rejected(error)) if is_redirection(&error) => found.push(name), // slot is migrating
+            Err(BadReply::Rejected(error)) if is_key_denied(&error) => {}
             Err(error) => return Ok(Reply::Err(error)),
         }
     }

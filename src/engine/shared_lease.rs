@@ -15,7 +15,7 @@ use tokio::sync::SetOnce;
 use crate::clock::Instant;
 use crate::engine::Masters;
 use crate::engine::release::{self, Subject};
-use crate::engine::repair::FirstAttempt;
+use crate::engine::repair::OriginalRelease;
 use crate::engine::{extend, inspect};
 use crate::error::Error;
 use crate::lease::{Lease, Reason, Step, Ttl};
@@ -272,7 +272,7 @@ impl SharedLease {
             self.wait_for_release(masters.handle(), due.after(RELEASE_TIMEOUT)).await;
             if !self.is_release_confirmed() {
                 for index in 0..masters.len() {
-                    masters.enqueue_release(&self.lock_state, index, FirstAttempt::Sent);
+                    masters.enqueue_release(&self.lock_state, index, OriginalRelease::Sent);
                 }
             }
         } else if masters.has_delegated() {

@@ -57,7 +57,7 @@ impl ProcessPool {
     pub fn release<T, E, F>(
         self: &Arc<Self>,
         lock_state: &LockState,
-        reply_timeout: Duration,
+        session_wait: Duration,
         host_waker: fn() -> Option<HostWaker>,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
@@ -71,7 +71,7 @@ impl ProcessPool {
         {
             return completion;
         }
-        self.run_operation(Some(&lock_state.key), reply_timeout, host_waker, operation, wait)
+        self.run_operation(Some(&lock_state.key), session_wait, host_waker, operation, wait)
     }
 
     /// Runs an operation that does not wait for a lock, such as one attempt to acquire it.
@@ -79,12 +79,12 @@ impl ProcessPool {
     /// The operation normally runs on the calling thread. It falls back to the driver if active threads already use too
     /// many descriptors or connections, and exceeds those limits only if the driver is unavailable too.
     ///
-    /// `key` is the lock value that the operation is about, if any. With `reply_timeout`, it selects the session: see
-    /// `ProcessPool::check_out_idle`.
+    /// `key` is the lock value that the operation is about, if any. If another thread is using the session that has
+    /// outstanding replies about that value, the call waits at most `session_wait` for the session.
     pub fn run_operation<T, E, F>(
         self: &Arc<Self>,
         key: Option<&[u8]>,
-        reply_timeout: Duration,
+        session_wait: Duration,
         host_waker: fn() -> Option<HostWaker>,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
@@ -93,13 +93,13 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        if let Some(completion) = self.run_within_limits(key, reply_timeout, operation.clone(), &mut wait) {
+        if let Some(completion) = self.run_within_limits(key, session_wait, operation.clone(), &mut wait) {
             return completion;
         }
         if let Some(completion) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait) {
             return completion;
         }
-        self.run_ignoring_limits(key, reply_timeout, operation, wait)
+        self.run_ignoring_limits(key, session_wait, operation, wait)
     }
 
     /// Runs an operation over the driver's connections, on behalf of a session that has none.

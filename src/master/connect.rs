@@ -11,7 +11,7 @@ use redis::{
     AsyncConnectionConfig, ErrorKind, ProtocolVersion, RedisConnectionInfo, RedisError, ServerError, Value, cmd,
 };
 
-use crate::error::{DENIALS, Error, TRANSIENT, is_certificate_refusal, mentions, one_line, server_text};
+use crate::error::{DENIALS, Error, TRANSIENT, is_certificate_rejection, mentions, one_line, server_text};
 use crate::master::connection::Connection;
 use crate::master::endpoint::{Address, Endpoint};
 use crate::master::health::Health;
@@ -20,7 +20,7 @@ use crate::master::invalidations::Invalidations;
 use crate::net::bounded::{Bounded, Outstanding};
 use crate::net::tls::{self, HandshakeError, TlsSettings};
 use crate::runtime::{Handle, Stream, on_heap};
-use crate::wire::script::{CompareAndDelete, refuses, unexpected};
+use crate::wire::script::{CompareAndDelete, rejects_command, unexpected};
 
 /// The maximum number of commands queued on one connection. The queue must have room to release every lock when the
 /// connection is aborted.
@@ -279,7 +279,7 @@ async fn select_database(connection: &Connection, db: i64) -> Result<(), Error> 
     }
 
     let pong = connection.call(&cmd("PING"), None).await?;
-    let is_server_failing = matches!(pong, Value::ServerError(error) if !refuses(&error));
+    let is_server_failing = matches!(pong, Value::ServerError(error) if !rejects_command(&error));
     if is_server_failing {
         return Err(rejection_error(&error));
     }
@@ -422,11 +422,11 @@ async fn check_eval(connection: &Connection) -> Result<(), Error> {
     let in_full = cmd("EVAL").arg("return 1").arg(0).take();
     let by_hash = cmd("EVALSHA").arg(redis::Script::new("return 1").get_hash()).arg(0).take();
     let (in_full, by_hash) = join(connection.call(&in_full, None), connection.call(&by_hash, None)).await;
-    if matches!(by_hash, Ok(Value::ServerError(error)) if refuses(&error)) {
+    if matches!(by_hash, Ok(Value::ServerError(error)) if rejects_command(&error)) {
         connection.disable_script_cache();
     }
     match in_full? {
-        Value::ServerError(error) if refuses(&error) => {
+        Value::ServerError(error) if rejects_command(&error) => {
             let why = Error::from(error);
             Err(Error::Denied(format!("locks require EVAL; allow +eval in the user's ACL: {why}").into()))
         }
@@ -437,7 +437,7 @@ async fn check_eval(connection: &Connection) -> Result<(), Error> {
 
 /// Classifies a handshake error as a connection failure or a rejection by the server.
 fn setup_error(error: &RedisError) -> Error {
-    if is_certificate_refusal(error) {
+    if is_certificate_rejection(error) {
         error.clone().into()
     } else if error.is_io_error() {
         Error::connect(error)

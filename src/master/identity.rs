@@ -212,7 +212,7 @@ pub(super) async fn refresh_topology(connection: &Connection, health: &Health, n
             health.topology().record_map(ranges, now);
         }
         SlotsReply::Rejected(error) if error.is_transient() => {}
-        SlotsReply::Rejected(_) => health.topology().record_refusal(),
+        SlotsReply::Rejected(_) => health.topology().record_rejection(),
     }
     Ok(())
 }

@@ -51,7 +51,7 @@ enum Refresh {
     /// The map was last requested at `sent_at`, and is valid for `max_age`.
     Requested { sent_at: Instant, max_age: Duration },
     /// The server rejected `CLUSTER SLOTS`, so routes are learned only from redirections.
-    Refused,
+    Rejected,
 }
 
 /// One entry in the reply to `CLUSTER SLOTS`.
@@ -175,7 +175,7 @@ impl Topology {
         let is_due = match self.refresh {
             Refresh::Never => true,
             Refresh::Requested { sent_at, max_age } => now.since(sent_at) >= max_age,
-            Refresh::Refused => false,
+            Refresh::Rejected => false,
         };
         if is_due {
             self.refresh = Refresh::Requested { sent_at: now, max_age: MAX_AGE };
@@ -184,8 +184,8 @@ impl Topology {
     }
 
     /// Records that the server rejected `CLUSTER SLOTS`, which disables refreshes.
-    pub(super) const fn record_refusal(&mut self) {
-        self.refresh = Refresh::Refused;
+    pub(super) const fn record_rejection(&mut self) {
+        self.refresh = Refresh::Rejected;
     }
 
     /// Adopts a slot map that was requested at `sent_at`, and drops the nodes that have left. Ignores an empty map,
@@ -198,7 +198,7 @@ impl Topology {
         match self.refresh {
             Refresh::Requested { sent_at: latest, .. } if sent_at < latest => return,
             Refresh::Requested { .. } => {}
-            Refresh::Never | Refresh::Refused => self.refresh = Refresh::Requested { sent_at, max_age: MAX_AGE },
+            Refresh::Never | Refresh::Rejected => self.refresh = Refresh::Requested { sent_at, max_age: MAX_AGE },
         }
 
         self.nodes.clear();
@@ -335,7 +335,7 @@ mod tests {
         assert!(topology.begin_refresh(NOW) && !topology.begin_refresh(NOW.after(MAX_STALE_AGE)));
         topology.record_move(b"r", &node(2));
         assert!(!topology.begin_refresh(NOW) && topology.begin_refresh(NOW.after(MAX_STALE_AGE)));
-        topology.record_refusal();
+        topology.record_rejection();
         assert!(!topology.begin_refresh(NOW.after(MAX_AGE * 2)));
     }
 

@@ -46,7 +46,7 @@ pub fn ttl_ms(ttl_ms: u64) -> u64 {
 
 /// One master's reply to either fencing script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reply {
+pub struct FenceReply {
     /// Whether the master granted the lock.
     pub granted: bool,
     /// Whether the master accepted the proposal as the new fence.
@@ -55,7 +55,7 @@ pub struct Reply {
     pub fence: u64,
 }
 
-impl Reply {
+impl FenceReply {
     /// Combines the replies for two resources that are locked together, keeping the worse result of each field.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
@@ -82,7 +82,7 @@ pub struct Ballot {
 impl Ballot {
     /// Tallies the `replies` to a `proposal`. `open` is the number of masters that may still accept.
     #[must_use]
-    pub fn count(proposal: u64, replies: impl Iterator<Item = Reply> + Clone, open: usize, quorum: usize) -> Self {
+    pub fn count(proposal: u64, replies: impl Iterator<Item = FenceReply> + Clone, open: usize, quorum: usize) -> Self {
         let accepted = replies.clone().filter(|reply| reply.accepted).count();
         let verdict = quorum::verdict(accepted, open, quorum);
 
@@ -99,7 +99,7 @@ impl Ballot {
 }
 
 /// Parses the reply to either fencing script.
-pub fn parse_reply(reply: Value) -> Result<Reply, Error> {
+pub fn parse_reply(reply: Value) -> Result<FenceReply, Error> {
     let parsed = match reply {
         Value::Array(items) => parse_fields(&items),
         _ => None,
@@ -112,17 +112,17 @@ pub fn parse_reply(reply: Value) -> Result<Reply, Error> {
 #[must_use]
 pub fn failure_reason(reply: BadReply) -> Error {
     match reply {
-        BadReply::Refused(error) if cannot_run_scripts(&error) => {
+        BadReply::Rejected(error) if cannot_run_scripts(&error) => {
             Error::Unfenced(Error::from(error).to_string().into())
         }
         other => other.into(),
     }
 }
 
-fn parse_fields(items: &[Value]) -> Option<Reply> {
+fn parse_fields(items: &[Value]) -> Option<FenceReply> {
     let [Value::Int(granted), Value::Int(accepted), Value::BulkString(fence)] = items else { return None };
     let fence = std::str::from_utf8(fence).ok()?.parse().ok()?;
-    Some(Reply { granted: *granted == 1, accepted: *accepted == 1, fence })
+    Some(FenceReply { granted: *granted == 1, accepted: *accepted == 1, fence })
 }
 
 /// Returns whether the server, as configured, can never run the scripts: the command is unknown, or the user lacks an
@@ -189,7 +189,7 @@ mod tests {
     use super::*;
     use crate::error::ReplyError;
 
-    fn parse_line(line: &[u8]) -> Result<Reply, Error> {
+    fn parse_line(line: &[u8]) -> Result<FenceReply, Error> {
         crate::wire::script::parse(redis::parse_redis_value(line).unwrap(), parse_reply).map_err(failure_reason)
     }
 
@@ -212,9 +212,9 @@ mod tests {
     #[test]
     fn replies_keep_full_precision() {
         let accepted = parse_line(b"*3\r\n:1\r\n:1\r\n$16\r\n1789000000000001\r\n").unwrap();
-        assert_eq!(accepted, Reply { granted: true, accepted: true, fence: 1_789_000_000_000_001 });
+        assert_eq!(accepted, FenceReply { granted: true, accepted: true, fence: 1_789_000_000_000_001 });
         let refused = parse_line(b"*3\r\n:0\r\n:0\r\n$1\r\n7\r\n").unwrap();
-        assert_eq!(refused, Reply { granted: false, accepted: false, fence: 7 });
+        assert_eq!(refused, FenceReply { granted: false, accepted: false, fence: 7 });
     }
 
     #[test]
@@ -264,10 +264,10 @@ mod tests {
 
     #[test]
     fn token_needs_quorum_of_acceptances() {
-        let accepted = Reply { granted: true, accepted: true, fence: 5 };
-        let beaten = Reply { granted: true, accepted: false, fence: 9 };
-        let refused = Reply { granted: false, accepted: false, fence: 20 };
-        let count = |replies: &[Reply]| Ballot::count(5, replies.iter().copied(), 3 - replies.len(), 2);
+        let accepted = FenceReply { granted: true, accepted: true, fence: 5 };
+        let beaten = FenceReply { granted: true, accepted: false, fence: 9 };
+        let refused = FenceReply { granted: false, accepted: false, fence: 20 };
+        let count = |replies: &[FenceReply]| Ballot::count(5, replies.iter().copied(), 3 - replies.len(), 2);
         assert_eq!(count(&[accepted]).verdict, Verdict::Open);
         assert_eq!(count(&[accepted, beaten]).verdict, Verdict::Open);
         assert_eq!(
@@ -276,17 +276,17 @@ mod tests {
         );
         assert_eq!(
             count(&[accepted, beaten, refused]),
-            Ballot { verdict: Verdict::Denied, token: 10, highest_seen: 20 }
+            Ballot { verdict: Verdict::NoQuorum, token: 10, highest_seen: 20 }
         );
     }
 
     #[test]
     fn combined_reply_is_worst_of_both() {
-        let good = Reply { granted: true, accepted: true, fence: 5 };
-        let beaten = Reply { granted: true, accepted: false, fence: 7 };
-        let refused = Reply { granted: false, accepted: false, fence: 3 };
+        let good = FenceReply { granted: true, accepted: true, fence: 5 };
+        let beaten = FenceReply { granted: true, accepted: false, fence: 7 };
+        let refused = FenceReply { granted: false, accepted: false, fence: 3 };
         assert_eq!(good.and(good), good);
         assert_eq!(good.and(beaten), beaten);
-        assert_eq!(beaten.and(refused), Reply { granted: false, accepted: false, fence: 7 });
+        assert_eq!(beaten.and(refused), FenceReply { granted: false, accepted: false, fence: 7 });
     }
 }

@@ -42,11 +42,11 @@ pub(super) struct Job {
 }
 
 /// An operation that the driver runs while the caller waits on another thread.
-pub(in crate::host) type Operation = Box<dyn FnOnce(SessionContext, Cancel) -> BoxFuture<'static, ()> + Send>;
+pub(in crate::host) type BoxedOperation = Box<dyn FnOnce(SessionContext, Cancel) -> BoxFuture<'static, ()> + Send>;
 
 pub(super) enum JobKind {
     /// Runs an operation to completion. `cancelled` delivers a cancellation request.
-    Run { operation: Operation, cancelled: oneshot::Receiver<()> },
+    Run { operation: BoxedOperation, cancelled: oneshot::Receiver<()> },
     /// Renews a lease until it is released or lost.
     Renew(Renewal),
     /// Releases a lease at process exit.

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 
 use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::Session;
-use crate::host::driver::job::{IMMEDIATELY, Job, JobKind, Operation, SessionSource};
+use crate::host::driver::job::{BoxedOperation, IMMEDIATELY, Job, JobKind, SessionSource};
 use crate::host::driver::session::DriverSession;
 use crate::host::{System, blocking};
 use crate::os;
@@ -127,7 +127,7 @@ impl Driver {
     pub(in crate::host) fn run(
         self: &Arc<Self>,
         pool: Arc<dyn SessionSource>,
-        operation: Operation,
+        operation: BoxedOperation,
         cancelled: oneshot::Receiver<()>,
     ) -> io::Result<()> {
         self.submit(Job { pool, kind: JobKind::Run { operation, cancelled } }, IMMEDIATELY)
