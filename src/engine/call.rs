@@ -223,12 +223,9 @@ impl Call {
         plan: AttemptPlan,
         cancel: &mut Cancel,
     ) -> AttemptResult {
-        let custom_key = match &masters.delegate {
-            Some(delegate) => match delegate.generate_value().await {
-                Ok(key) => key,
-                Err(error) => return AttemptResult::Failed(vec![Err(error); masters.len()]),
-            },
-            None => None,
+        let custom_key = match generate_custom_key(masters).await {
+            Ok(custom_key) => custom_key,
+            Err(error) => return AttemptResult::Failed(vec![Err(error); masters.len()]),
         };
         let first_master = plan.first_master.or_else(|| masters.first_master_if_all_needed(request));
 
@@ -245,7 +242,7 @@ impl Call {
             request.progress.rounds.fetch_add(1, Ordering::Relaxed);
             let votes = match round(masters, request, round_plan, &mut self.highest_token, cancel).await {
                 Ok(held) => {
-                    masters.record_votes(request, &[]);
+                    masters.record_success(request);
                     return AttemptResult::Acquired(held);
                 }
                 Err(votes) => votes,
@@ -255,27 +252,32 @@ impl Call {
             if masters.handle().now() >= plan.limit {
                 return AttemptResult::Failed(self.votes.take().unwrap_or(votes));
             }
-            masters.record_votes(request, &votes);
+            masters.record_failed_round(request, &votes);
             self.record_round_duration(masters.handle().now().since(started_at), &votes);
             if cancel.is_terminated() {
                 return AttemptResult::Failed(votes);
             }
-
-            // A dropped connection is not a vote, so retry on the new connections. A custom lock value rules this out,
-            // because each one is generated for a single round.
-            let may_rerun = !self.has_reconnected && custom_key.is_none();
-            if may_rerun && failed_on_stale_connections(&votes, request.quorum) {
-                self.has_reconnected = true;
-                continue;
+            if !self.should_rerun(&votes, request.quorum, custom_key.as_deref()) {
+                return self.conclude_failed_round(masters, request, votes);
             }
-
-            if is_retry_futile(&votes, request) {
-                return AttemptResult::Failed(votes);
-            }
-            warn_if_retrying_in_outage(masters, request, &votes);
-            self.votes = Some(votes);
-            return AttemptResult::MayRetry;
+            self.has_reconnected = true;
         }
+    }
+
+    /// Returns whether to rerun a failed round on new connections, because a dropped connection is not a vote. A custom
+    /// lock value rules this out, because each one is generated for a single round.
+    fn should_rerun(&self, votes: &[Vote], quorum: usize, custom_key: Option<&[u8]>) -> bool {
+        !self.has_reconnected && custom_key.is_none() && failed_on_stale_connections(votes, quorum)
+    }
+
+    /// Decides whether a failed round ends the call. If not, saves the `votes` for the next attempt.
+    fn conclude_failed_round(&mut self, masters: &Masters, request: &Request, votes: Vec<Vote>) -> AttemptResult {
+        if is_retry_futile(&votes, request) {
+            return AttemptResult::Failed(votes);
+        }
+        warn_if_retrying_in_outage(masters, request, &votes);
+        self.votes = Some(votes);
+        AttemptResult::MayRetry
     }
 
     /// Records how long a failed round took. Unless a master refused the lock, that time counts as a stall.
@@ -286,6 +288,14 @@ impl Call {
         } else {
             self.stalled_for += duration;
         }
+    }
+}
+
+/// Returns the delegate's lock value for the next round, or `None` if the round should generate its own.
+async fn generate_custom_key(masters: &Masters) -> Result<Option<Vec<u8>>, Error> {
+    match &masters.delegate {
+        Some(delegate) => delegate.generate_value().await,
+        None => Ok(None),
     }
 }
 

@@ -18,7 +18,8 @@ use crate::error::Error;
 use crate::key;
 use crate::lock_state::{LockEvent, LockState, MasterEvent};
 use crate::master::connection::{Connection, SentLock};
-use crate::master::{Master, Purpose, Response};
+use crate::master::replication::Replication;
+use crate::master::{Master, Purpose, Response, always_needed};
 use crate::quorum::Verdict;
 use crate::runtime::{Handle, lock};
 use crate::timing::TRYAGAIN_DELAY;
@@ -142,7 +143,8 @@ impl PendingLock {
         self.proposal.is_some() || self.lock_state.mode == Mode::Shared
     }
 
-    /// Returns whether the `SET` may still be sent. A quarantine may only be discovered after connecting to the master.
+    /// Returns whether the `SET` may still be sent. This checks for a quarantine too, because the handshake of a new
+    /// connection can start one after the round has begun.
     fn is_still_needed(&self, master: &Master) -> bool {
         !lock(&self.state).is_decided && master.quarantine().is_none()
     }
@@ -166,23 +168,35 @@ impl PendingLock {
         acquire_resource(connection, resource, sent_lock, || self.ttl_ms, self.proposal, waited, still_needed)
     }
 
-    /// Requests one resource from one master.
-    async fn request_resource(&self, resource: &[u8], master: &Master, index: usize) -> Result<FencedGrant, Error> {
+    /// Sends the command that acquires one resource, and resends it for as long as the resource's slot is migrating.
+    ///
+    /// A multi-key script cannot run during a migration. To the round, the master just looks slow.
+    async fn send_until_migrated(
+        &self,
+        resource: &[u8],
+        master: &Master,
+        index: usize,
+        replication: &Replication<'_>,
+    ) -> Result<Response<FencedGrant>, Error> {
         let still_needed = || self.is_still_needed(master);
         let send = |connection| self.send(connection, resource, master, index);
-        let replication = master.replication();
         let exchange = |connection| replication.track(connection, send);
-        let response = loop {
-            match master.call(Purpose::Acquire, resource, exchange, still_needed).await {
-                // A multi-key script cannot run during slot migration. Retry; to the round, the master just looks slow.
-                Ok(Response { reply: Err(BadReply::Rejected(error)), .. })
-                    if self.uses_script() && matches!(error.code(), "ASK" | "TRYAGAIN") =>
-                {
-                    self.handle.sleep(TRYAGAIN_DELAY).await;
-                }
-                response => break response,
+        loop {
+            let response = master.call(Purpose::Acquire, resource, exchange, still_needed).await?;
+            let is_migrating =
+                matches!(&response.reply, Err(BadReply::Rejected(error)) if matches!(error.code(), "ASK" | "TRYAGAIN"));
+            let must_resend = is_migrating && self.uses_script();
+            if !must_resend {
+                return Ok(response);
             }
-        };
+            self.handle.sleep(TRYAGAIN_DELAY).await;
+        }
+    }
+
+    /// Requests one resource from one master.
+    async fn request_resource(&self, resource: &[u8], master: &Master, index: usize) -> Result<FencedGrant, Error> {
+        let replication = master.replication();
+        let response = self.send_until_migrated(resource, master, index, &replication).await;
 
         // The vote of a quarantined master does not count.
         let response = response.map_err(|error| master.quarantine().unwrap_or(error))?;
@@ -192,16 +206,20 @@ impl PendingLock {
         {
             return Err(error); // this reply revealed the quarantine
         }
-        match response.reply.map_err(|reply| acquire_error(reply, self.lock_state.mode, self.proposal))? {
-            FencedGrant { grant: Grant::Refused, fence: None }
-                if response.was_resent && !self.lock_state.has_custom_key =>
-            {
-                let grant = self.check_own_value(resource, master).await?;
-                Ok(FencedGrant { grant, fence: None })
-            }
-            reply if reply.grant == Grant::Refused => Ok(reply),
-            reply => replication.confirm().await.map(|()| reply),
+
+        let vote = response.reply.map_err(|reply| acquire_error(reply, self.lock_state.mode, self.proposal))?;
+        if vote.grant == Grant::Granted {
+            replication.confirm().await?;
+            return Ok(vote);
         }
+
+        let may_be_refused_by_own_value =
+            response.was_resent && vote.fence.is_none() && !self.lock_state.has_custom_key;
+        if may_be_refused_by_own_value {
+            let grant = self.check_own_value(resource, master).await?;
+            return Ok(FencedGrant { grant, fence: None });
+        }
+        Ok(vote)
     }
 
     /// Returns a provisional error for each master, for the warning that is logged while the round is still waiting.
@@ -247,10 +265,10 @@ impl PendingLock {
     /// Proposes the token for one resource. With `min_replicas`, the reply counts only once the write is replicated.
     async fn propose_for(&self, resource: &[u8], master: &Master, token: u64) -> Result<FenceReply, Error> {
         let call = fence::Invocation::bump(resource, &self.lock_state.key, self.ttl_ms, token);
-        let send = |connection| run_fencing(connection, |tagged| call.command(tagged), None, || true);
+        let send = |connection| run_fencing(connection, |tagged| call.command(tagged), None, always_needed);
         let replication = master.replication();
         let exchange = |connection| replication.track(connection, send);
-        let response = master.call(Purpose::Query, resource, exchange, || true).await?;
+        let response = master.call(Purpose::Query, resource, exchange, always_needed).await?;
         let reply = response.reply.map_err(fence::failure_reason)?;
         replication.confirm().await?;
         Ok(reply)
@@ -271,7 +289,7 @@ impl PendingLock {
     /// before its connection dropped.
     async fn check_own_value(&self, resource: &[u8], master: &Master) -> Vote {
         let exchange = |connection| has_resource(connection, &self.lock_state, resource);
-        let response = master.call(Purpose::Query, resource, exchange, || true).await?;
+        let response = master.call(Purpose::Query, resource, exchange, always_needed).await?;
         let is_ours = response.reply.unwrap_or(false);
         // Only the dropped connection could have confirmed that the write was replicated.
         if is_ours && master.replication().is_required() { Err(Error::Closed) } else { Ok(is_ours.into()) }
