@@ -717,7 +717,8 @@ mod tests {
 
     #[test]
     fn extension_never_shortens_validity() {
-        let (lock_state, at) = (after(&[]), |seconds| Instant::from_zero(Duration::from_secs(seconds)));
+        let lock_state = after(&[]);
+        let at = |seconds| Instant::from_zero(Duration::from_secs(seconds));
         for (event, confirmed_at, until) in [
             (LockEvent::Confirmed { at: at(1), valid_until: at(10) }, 1, 10),
             (LockEvent::Extended(at(5)), 1, 10),

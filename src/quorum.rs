@@ -235,7 +235,8 @@ mod tests {
             b in any::<Duration>(),
             drift in 0u64..1 << 40,
         ) {
-            let (early, late) = (a.min(b), a.max(b));
+            let early = a.min(b);
+            let late = a.max(b);
             prop_assert!(validity_ms(ttl, late, drift) <= validity_ms(ttl, early, drift));
         }
 
