@@ -14,8 +14,11 @@ use crate::error::Error;
 /// loop, so an operation with a delegate polls instead of joining the wait queue, and the driver does not repair these
 /// masters.
 pub trait Delegate: Debug + Send + Sync {
-    /// Sends `command` to the master at index `master`. Commands for the same lock name must run in order. Returns
-    /// `None` if the delegate does not support the command. `python/client_command.rs` lists the supported ones.
+    /// Sends `command` to the master at index `master`. Returns `None` if the delegate does not support the command.
+    /// `python/client_command.rs` lists the supported ones.
+    ///
+    /// A command must wait for any earlier acquire or release with the same master, lock name and lock value. Otherwise
+    /// commands may run in any order.
     fn call(&self, master: usize, command: &Cmd) -> Option<BoxFuture<'static, Result<Value, Error>>>;
 
     /// Generates the lock value for the next round, or returns `None` to let the engine generate one.
