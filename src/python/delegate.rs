@@ -137,9 +137,9 @@ impl ClientCall {
         command.effect()
     }
 
-    fn target(&self) -> Option<Target> {
+    fn server_lock(&self) -> Option<ServerLock> {
         let DelegateRequest::Send { server, command } = &self.request else { return None };
-        Some(Target { server: *server, lock: command.lock()? })
+        Some(ServerLock { server: *server, lock: command.lock()? })
     }
 
     /// Returns whether the engine is still waiting for the reply.
@@ -149,8 +149,8 @@ impl ClientCall {
 
     fn unblock_later_calls(&mut self) {
         let Some(outbox) = std::mem::take(&mut self.outbox).upgrade() else { return };
-        if let Some(target) = self.target() {
-            outbox.unblock(&target);
+        if let Some(server_lock) = self.server_lock() {
+            outbox.unblock(&server_lock);
         }
     }
 }
@@ -163,7 +163,7 @@ impl Drop for ClientCall {
 
 /// One lock on one server.
 #[derive(Debug, PartialEq, Eq, Hash)]
-struct Target {
+struct ServerLock {
     server: usize,
     lock: LockId,
 }
@@ -176,7 +176,7 @@ struct Target {
 pub(super) struct Outbox {
     ready: Mutex<Vec<ClientCall>>,
     /// The calls queued behind each acquire or release in flight. An entry is removed when that call ends.
-    held_back: Mutex<HashMap<Target, Vec<ClientCall>>>,
+    held_back: Mutex<HashMap<ServerLock, Vec<ClientCall>>>,
     /// Wakes the host when a request comes from the driver thread.
     host: AtomicWaker,
 }
@@ -202,13 +202,13 @@ impl Outbox {
 
     fn push(self: &Arc<Self>, mut call: ClientCall) {
         let mut held_back = lock(&self.held_back);
-        if let Some(target) = call.target() {
-            if let Some(waiting) = held_back.get_mut(&target) {
+        if let Some(server_lock) = call.server_lock() {
+            if let Some(waiting) = held_back.get_mut(&server_lock) {
                 waiting.push(call);
                 return;
             }
             if matches!(call.effect(), Some(Effect::Acquire | Effect::Release)) {
-                held_back.insert(target, Vec::new());
+                held_back.insert(server_lock, Vec::new());
                 call.outbox = Arc::downgrade(self);
             }
         }
@@ -216,10 +216,10 @@ impl Outbox {
         self.host.wake();
     }
 
-    /// Resubmits the calls that were held back for `target`. Drops those the engine no longer awaits, except for
+    /// Resubmits the calls that were held back for `server_lock`. Drops those the engine no longer awaits, except for
     /// releases.
-    fn unblock(self: &Arc<Self>, target: &Target) {
-        let waiting = lock(&self.held_back).remove(target).unwrap_or_default();
+    fn unblock(self: &Arc<Self>, server_lock: &ServerLock) {
+        let waiting = lock(&self.held_back).remove(server_lock).unwrap_or_default();
         for call in waiting {
             if call.is_release() || call.is_awaited() {
                 self.push(call);

@@ -24,13 +24,13 @@ use crate::quorum::Ownership;
 use crate::runtime::{lock, on_heap};
 
 /// One release, extension or read, and its outcome once it has run.
-pub(super) struct Command {
+pub(super) struct SimpleOperation {
     pub(super) kind: Kind,
     quorum: usize,
     phase: Mutex<Phase>,
 }
 
-/// What a [`Command`] does.
+/// What a [`SimpleOperation`] does.
 pub(super) enum Kind {
     /// Releases a lock that has no lease.
     Release(Arc<LockState>),
@@ -62,7 +62,7 @@ enum Phase {
     Finished(Outcome),
 }
 
-impl Command {
+impl SimpleOperation {
     pub(super) const fn new(kind: Kind, quorum: usize) -> Self {
         Self { kind, quorum, phase: Mutex::new(Phase::Due) }
     }
@@ -75,7 +75,7 @@ impl Command {
         *lock(&self.phase) = Phase::Running;
     }
 
-    /// Makes the command due again if it failed because a master needs a delegate. A lease release is not rerun: the
+    /// Makes the operation due again if it failed because a master needs a delegate. A lease release is not rerun: the
     /// lease has already ended, and the holder retries that release in the background.
     pub(super) fn restart_for_delegate(&self) {
         let mut phase = lock(&self.phase);
@@ -91,7 +91,7 @@ impl Command {
         matches!(self.kind, Kind::Release(_) | Kind::ReleaseLease(_) | Kind::RetryRelease(_))
     }
 
-    /// Returns the existing lock that this command releases, extends or checks, if any.
+    /// Returns the existing lock that this operation releases, extends or checks, if any.
     pub(super) fn lock_state(&self) -> Option<&LockState> {
         match &self.kind {
             Kind::Release(lock_state) | Kind::RetryRelease(lock_state) => Some(lock_state),
@@ -103,7 +103,7 @@ impl Command {
         }
     }
 
-    /// Runs the command on the masters and stores the outcome.
+    /// Runs the operation on the masters and stores the outcome.
     pub(super) async fn perform(&self, context: SessionContext, cancel: Cancel) {
         let outcome = match &self.kind {
             Kind::Release(lock_state) => {
