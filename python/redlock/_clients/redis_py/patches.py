@@ -9,7 +9,7 @@ import redis
 from redlock._clients.redis_py.clients import create_client, redis_module
 from redlock._clients.redis_py.introspection import PATCHABLE_METHODS, is_library_method
 from redlock._clients.redis_py.settings import connection_settings
-from redlock._core.types import Item, Snapshot
+from redlock._core.types import Item, Snapshot, SnapshotEntry
 
 # The redis-py functions involved in parsing a URL or a dict.
 _get_parsing_functions = operator.attrgetter(
@@ -48,13 +48,15 @@ def method_snapshot(clients: Collection[Any]) -> Snapshot | None:
         redis.connection.Connection
     }
 
-    on_classes = [(cls, name, getattr(cls, name)) for cls in client_classes for name in PATCHABLE_METHODS]
-    on_classes += [(cls, "connect", cls.connect) for cls in connection_classes]
-    on_instances = [(vars(each), name, vars(each).get(name)) for each in clients for name in PATCHABLE_METHODS]
+    on_classes = [SnapshotEntry(cls, name, getattr(cls, name)) for cls in client_classes for name in PATCHABLE_METHODS]
+    on_classes += [SnapshotEntry(cls, "connect", cls.connect) for cls in connection_classes]
+    on_instances = [
+        SnapshotEntry(vars(each), name, vars(each).get(name)) for each in clients for name in PATCHABLE_METHODS
+    ]
 
-    if not all(is_library_method(method) for _, _, method in on_classes):
+    if not all(is_library_method(entry.value) for entry in on_classes):
         return None
-    if any(_is_instance_patch(name, method) for _, name, method in on_instances):
+    if any(_is_instance_patch(entry.name, entry.value) for entry in on_instances):
         return None
     if any(map(_sends_through_other_client, clients)):
         return None

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from redlock._clients.delegation import Delegation
 from redlock._clients.redis_py.introspection import is_async_client, is_library_class, is_library_instance
-from redlock._core.types import Snapshot
+from redlock._core.types import Snapshot, SnapshotEntry
 
 Connection: TypeAlias = Any  # redis-py's attributes vary between versions
 
@@ -103,14 +103,14 @@ def default_node_client(nodes: Any) -> Any:
 
 def settings_snapshot(clients: Iterable[Any]) -> Snapshot:
     """Return a snapshot of everything that determines where and how redis-py clients connect."""
-    snapshot: list[tuple[object, str, object]] = []
+    snapshot: list[SnapshotEntry] = []
     for client in filter(is_library_instance, clients):
-        snapshot.append((client, "__class__", client.__class__))
+        snapshot.append(SnapshotEntry(client, "__class__", client.__class__))
         for owner, name in _destination_attributes(client):
             value = getattr(owner, name)
             if isinstance(value, dict):
                 value = value.copy()  # so that a change in place is detected too
-            snapshot.append((owner, name, value))
+            snapshot.append(SnapshotEntry(owner, name, value))
     return tuple(snapshot)
 
 
