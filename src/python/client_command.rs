@@ -5,11 +5,16 @@
 //!
 //! To support another command:
 //!
-//! 1. Add a variant to [`ClientCommand`], and an arm to [`ClientCommand::recognize`]. The compiler then requires an arm
-//!    in [`ClientCommand::effect`] and [`ClientCommand::lock`].
+//! 1. Add a variant to [`ClientCommand`], and an arm to [`ClientCommand::recognize`] or, for a Lua script, to
+//!    [`ClientCommand::recognize_script`]. The compiler then requires an arm in [`ClientCommand::effect`] and
+//!    [`ClientCommand::lock`].
 //! 2. Declare the variant in `_redlock.pyi`.
-//! 3. Add a handler to `_clients/handlers.py`, and a case to its `handler_for`.
-//! 4. If the handler needs a new client method or script, add that to `redlock.testing.MemoryServer`.
+//! 3. Add a handler to `_clients/handlers.py`, and a case to its `handler_for`. The handler's reply must have a type
+//!    that `to_redis_reply` in `delegate.rs` accepts: `None`, `bool` (`OK` or nil), `int`, `bytes`, `str`, or a `list`
+//!    of these. An exception object, or any other type such as `tuple` or `dict`, counts as a failure of that server.
+//! 4. If an operation cannot work without a client method, require the method in `_check_supported` in
+//!    `_clients/delegate.py`, so that the caller gets `NotImplementedError` before anything is sent.
+//! 5. If the handler needs a new client method or script, add that to `redlock.testing.MemoryServer`.
 
 use pyo3::prelude::*;
 use redis::{Arg, Cmd};
@@ -32,8 +37,14 @@ pub(super) enum ClientCommand {
     /// Proposes a fencing token: [`fence::ACQUIRE`] with a `ttl_ms`, or [`fence::BUMP`] without one. `keys` are the
     /// Redis keys of the lock and its fence.
     Fence { script: String, keys: Vec<Vec<u8>>, value: Vec<u8>, ttl_ms: Option<u64>, token: u64, fence_ttl_ms: u64 },
-    /// Runs [`shared::SCRIPT`], for a read-write lock. `shared.lua` documents the fields.
-    Shared { action: Vec<u8>, keys: Vec<Vec<u8>>, value: Vec<u8>, ttl_ms: u64, waited_ms: u64 },
+    /// Adds a reader to a read-write lock.
+    SharedAcquire { arguments: SharedArguments },
+    /// Removes a reader, or a writer's gate.
+    SharedRelease { arguments: SharedArguments },
+    /// Checks that a reader still holds the lock.
+    SharedCheck { arguments: SharedArguments },
+    /// Extends a reader's lock, sets or extends a writer's gate, or lists the readers.
+    SharedExtendOrList { arguments: SharedArguments },
     /// Reads a lock value with `GET`, to compare it with the caller's.
     Get { name: Vec<u8> },
     /// Reads a lock value with `GETRANGE`, to report who holds the lock.
@@ -44,6 +55,17 @@ pub(super) enum ClientCommand {
     Pttl { name: Vec<u8> },
     /// Lists one batch of keys.
     Scan { cursor: u64, pattern: Vec<u8>, count: u64 },
+}
+
+/// The keys and arguments of [`shared::SCRIPT`], which Python passes on unchanged. `shared.lua` documents them.
+#[pyclass(module = "redlock._redlock", frozen, get_all, from_py_object)]
+#[derive(Debug, Clone)]
+pub(super) struct SharedArguments {
+    keys: Vec<Vec<u8>>,
+    action: Vec<u8>,
+    value: Vec<u8>,
+    ttl_ms: u64,
+    waited_ms: u64,
 }
 
 /// How a command can change who holds a lock.
@@ -123,29 +145,36 @@ impl ClientCommand {
                 token: parse_number(token)?,
                 fence_ttl_ms: parse_number(fence_ttl)?,
             },
-            (shared::SCRIPT, _, [action, value, ttl, waited]) => Self::Shared {
+            (shared::SCRIPT, _, [action, value, ttl, waited]) => Self::recognize_shared(SharedArguments {
                 action: action.to_vec(),
                 keys: to_vecs(keys),
                 value: value.to_vec(),
                 ttl_ms: parse_number(ttl)?,
                 waited_ms: parse_number(waited)?,
-            },
+            })?,
             _ => return None,
         };
         Some(command)
     }
 
+    fn recognize_shared(arguments: SharedArguments) -> Option<Self> {
+        match arguments.action.as_slice() {
+            b"join" => Some(Self::SharedAcquire { arguments }),
+            b"leave" | b"open" => Some(Self::SharedRelease { arguments }),
+            b"read" => Some(Self::SharedCheck { arguments }),
+            b"renew" | b"close" | b"list" => Some(Self::SharedExtendOrList { arguments }),
+            _ => None,
+        }
+    }
+
     /// Returns whether the command acquires or releases a lock, or `None` if it does neither.
     pub(super) fn effect(&self) -> Option<Effect> {
         match self {
-            Self::Acquire { .. } | Self::Fence { .. } => Some(Effect::Acquire),
-            Self::Release { .. } | Self::Shorten { .. } => Some(Effect::Release),
-            Self::Shared { action, .. } => match action.as_slice() {
-                b"join" => Some(Effect::Acquire),
-                b"leave" | b"open" => Some(Effect::Release),
-                _ => None,
-            },
+            Self::Acquire { .. } | Self::Fence { .. } | Self::SharedAcquire { .. } => Some(Effect::Acquire),
+            Self::Release { .. } | Self::Shorten { .. } | Self::SharedRelease { .. } => Some(Effect::Release),
             Self::Extend { .. }
+            | Self::SharedCheck { .. }
+            | Self::SharedExtendOrList { .. }
             | Self::Get { .. }
             | Self::GetHolder { .. }
             | Self::Mget { .. }
@@ -161,8 +190,12 @@ impl ClientCommand {
             | Self::Release { name, value, .. }
             | Self::Shorten { name, value, .. }
             | Self::Extend { name, value, .. } => Some(LockId { name: name.clone(), value: value.clone() }),
-            Self::Fence { keys, value, .. } | Self::Shared { keys, value, .. } => {
-                Some(LockId { name: keys.first()?.clone(), value: value.clone() })
+            Self::Fence { keys, value, .. } => Some(LockId { name: keys.first()?.clone(), value: value.clone() }),
+            Self::SharedAcquire { arguments }
+            | Self::SharedRelease { arguments }
+            | Self::SharedCheck { arguments }
+            | Self::SharedExtendOrList { arguments } => {
+                Some(LockId { name: arguments.keys.first()?.clone(), value: arguments.value.clone() })
             }
             Self::Get { name } | Self::GetHolder { name } | Self::Pttl { name } => {
                 Some(LockId { name: name.clone(), value: Vec::new() })

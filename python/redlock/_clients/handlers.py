@@ -11,7 +11,15 @@ from typing import Any, Generic, TypeVar
 
 from redlock._core.checks import is_deferred, is_pipeline
 from redlock._core.route import BaseRoute
-from redlock._redlock import EXTEND_SCRIPT, SHARED_SCRIPT, SHORTEN_SCRIPT, ClientCommand, Operation, is_transient
+from redlock._redlock import (
+    EXTEND_SCRIPT,
+    SHARED_SCRIPT,
+    SHORTEN_SCRIPT,
+    ClientCommand,
+    Operation,
+    SharedArguments,
+    is_transient,
+)
 
 logger = logging.getLogger("redlock")
 
@@ -121,13 +129,13 @@ def handler_for(command: ClientCommand, context: CallContext) -> Handler[Any]:  
             return _Pttl(command, context)
         case ClientCommand.Scan():
             return _Scan(command, context)
-        case ClientCommand.Shared(action=b"join"):
+        case ClientCommand.SharedAcquire():
             return _SharedAcquire(command, context)
-        case ClientCommand.Shared(action=b"leave" | b"open"):
+        case ClientCommand.SharedRelease():
             return _SharedRelease(command, context)
-        case ClientCommand.Shared(action=b"read"):
+        case ClientCommand.SharedCheck():
             return _SharedCheck(command, context)
-        case ClientCommand.Shared(action=b"renew" | b"close" | b"list"):
+        case ClientCommand.SharedExtendOrList():
             return _SharedExtendOrList(command, context)
     raise NotImplementedError(f"no handler for {type(command).__name__}")
 
@@ -314,32 +322,32 @@ class _Scan(Handler[ClientCommand.Scan]):
 # -- read-write locks --------------------------------------------------------------------------------------------------
 
 
-class _SharedAcquire(_AcquireHandler[ClientCommand.Shared]):
+class _SharedAcquire(_AcquireHandler[ClientCommand.SharedAcquire]):
     """Adds a reader."""
 
     def send(self, client: Any) -> object:
-        return _run_shared_script(client, self.command)
+        return _run_shared_script(client, self.command.arguments)
 
 
-class _SharedRelease(_ReleaseHandler[ClientCommand.Shared]):
+class _SharedRelease(_ReleaseHandler[ClientCommand.SharedRelease]):
     """Removes a reader, or a writer's gate."""
 
     def send(self, client: Any) -> object:
-        return _run_shared_script(client, self.command)
+        return _run_shared_script(client, self.command.arguments)
 
 
-class _SharedExtendOrList(_LockValueHandler[ClientCommand.Shared]):
+class _SharedExtendOrList(_LockValueHandler[ClientCommand.SharedExtendOrList]):
     """Extends a reader's lock, sets or extends a writer's gate, or lists the readers."""
 
     def send(self, client: Any) -> object:
-        return _run_shared_script(client, self.command)
+        return _run_shared_script(client, self.command.arguments)
 
 
-class _SharedCheck(Handler[ClientCommand.Shared]):
+class _SharedCheck(Handler[ClientCommand.SharedCheck]):
     """Checks that a reader still holds the lock."""
 
     def send(self, client: Any) -> object:
-        return _run_shared_script(client, self.command)
+        return _run_shared_script(client, self.command.arguments)
 
     def on_reply(self, reply: object) -> object:
         return reply if _is_get_reply(reply) else _INCONCLUSIVE
@@ -350,9 +358,9 @@ class _SharedCheck(Handler[ClientCommand.Shared]):
         return super().on_error(error)
 
 
-def _run_shared_script(client: Any, command: ClientCommand.Shared) -> object:
-    arguments = (command.action, command.value, command.ttl_ms, command.waited_ms)
-    return client.eval(SHARED_SCRIPT, len(command.keys), *command.keys, *arguments)
+def _run_shared_script(client: Any, arguments: SharedArguments) -> object:
+    argv = (arguments.action, arguments.value, arguments.ttl_ms, arguments.waited_ms)
+    return client.eval(SHARED_SCRIPT, len(arguments.keys), *arguments.keys, *argv)
 
 
 # -- classifying replies and errors ------------------------------------------------------------------------------------
