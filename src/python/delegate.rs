@@ -31,22 +31,23 @@ use crate::wire::script::{self, UnlockScript};
 /// The engine's handle to the Python delegate of one operation.
 #[derive(Debug)]
 pub(super) struct PyDelegate {
-    object: Arc<Py<PyAny>>,
+    /// Passed back with each call, so that an event loop can tell its operations apart. Python's `None` for a thread.
+    caller: Arc<Py<PyAny>>,
     outbox: Arc<Outbox>,
     /// The operation's release script. `None` for an operation that only reads.
     unlock_script: Option<Arc<UnlockScript>>,
 }
 
 impl PyDelegate {
-    pub(super) fn new(object: Py<PyAny>, outbox: Arc<Outbox>, unlock_script: Option<Arc<UnlockScript>>) -> Arc<Self> {
-        Arc::new(Self { object: Arc::new(object), outbox, unlock_script })
+    pub(super) fn new(caller: Py<PyAny>, outbox: Arc<Outbox>, unlock_script: Option<Arc<UnlockScript>>) -> Arc<Self> {
+        Arc::new(Self { caller: Arc::new(caller), outbox, unlock_script })
     }
 
     /// Queues `request` for Python immediately, and returns a future for the reply.
     fn submit(&self, request: DelegateRequest) -> BoxFuture<'static, Result<Value, Error>> {
         let (sender, receiver) = oneshot::channel();
         let call =
-            ClientCall { request, delegate: Arc::clone(&self.object), reply_to: Some(sender), outbox: Weak::new() };
+            ClientCall { request, caller: Arc::clone(&self.caller), reply_to: Some(sender), outbox: Weak::new() };
         self.outbox.push(call);
         receiver.map(|reply| reply.unwrap_or(Err(Error::NotAwaited))).boxed()
     }
@@ -92,7 +93,7 @@ pub(super) enum DelegateRequest {
 pub(super) struct ClientCall {
     #[pyo3(get)]
     request: DelegateRequest,
-    delegate: Arc<Py<PyAny>>,
+    caller: Arc<Py<PyAny>>,
     /// `None` once the call has ended.
     reply_to: Option<oneshot::Sender<Result<Value, Error>>>,
     /// The outbox in which later calls may be queued behind this one. Set when an acquire or release is handed out, and
@@ -103,8 +104,8 @@ pub(super) struct ClientCall {
 #[pymethods]
 impl ClientCall {
     #[getter]
-    fn delegate(&self) -> &Py<PyAny> {
-        &self.delegate
+    fn caller(&self) -> &Py<PyAny> {
+        &self.caller
     }
 
     #[getter]

@@ -11,7 +11,7 @@ import time
 import pytest
 
 from redlock import CannotObtainLock, LockLost, Redlock
-from redlock._asyncio.loop_host import _Call
+from redlock._asyncio.loop_host import _Caller
 from support.clients import Own
 from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
 
@@ -128,13 +128,13 @@ def test_acquire_raises_on_expiry_during_logging(degraded, handler):
 @pytest.fixture
 def busy(monkeypatch):
     """Keeps the event loop busy between the end of an operation and the task that waits for it."""
-    finish = _Call.finish
+    finish = _Caller.finish
 
     def late(call, outcome):
         time.sleep(DELAY)
         finish(call, outcome)
 
-    return lambda: monkeypatch.setattr(_Call, "finish", late)
+    return lambda: monkeypatch.setattr(_Caller, "finish", late)
 
 
 @pytest.mark.slow

@@ -200,11 +200,11 @@ def test_acquire_retries_if_lock_expires_during_stall(masters, acquire):
         urls, stall = sys.argv[1:], lambda: ctypes.PyDLL(None).usleep(1_500_000)  # holds the GIL
         redis.from_url(urls[0]).set("r", "another", px=800)
         if "asyncio" in {acquire!r}:  # the loop is blocked between the grant and the next step of the task
-            def finish(call, outcome, finish=loop_host._Call.finish):
-                loop_host._Call.finish = finish
+            def finish(call, outcome, finish=loop_host._Caller.finish):
+                loop_host._Caller.finish = finish
                 stall()
                 finish(call, outcome)
-            loop_host._Call.finish = finish
+            loop_host._Caller.finish = finish
         else:
             threading.Timer(0.5, stall).start()
         say({acquire}.remaining > 0)

@@ -1,4 +1,12 @@
-"""Drives the engine from an asyncio event loop, and makes the client calls that the engine delegates."""
+"""Drives the engine from an asyncio event loop, and makes the client calls that the engine delegates.
+
+A loop can be dropped without notice, and must then take its connections with it. Strong references therefore lead from
+the loop to the host, and an idle host has none that lead back::
+
+    loop --> reader, _Timer, WatchingThread, client tasks --> LoopHost --> LoopSession --> connections
+
+The references from ``_HOSTS`` and from a ``_Caller`` to the host are weak, as are the host's to its timer and thread.
+"""
 
 import asyncio
 import contextlib
@@ -6,6 +14,7 @@ import math
 import os
 from collections.abc import AsyncGenerator
 from contextvars import Context
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
@@ -36,7 +45,6 @@ class LoopHost:
     The engine makes progress only in a *turn*, which this host runs when an operation starts or is canceled, when the
     engine's file descriptor is readable, and when the timer fires.
 
-    Only the loop's reader, timers and tasks reference a host, so the host and its connections are freed with the loop.
     Managers that use the same servers share a host. Once their pool is closed, the host disconnects whenever it is
     idle.
 
@@ -44,13 +52,13 @@ class LoopHost:
     appear in every other caller's log records.
     """
 
-    def __init__(self, session: LoopSession) -> None:
+    def __init__(self, session: "LoopSession[_Caller]") -> None:
         self._session = session
-        self._calls: dict[int, _Call] = {}  # by operation ID
+        self._callers: dict[int, _Caller] = {}  # by operation ID
 
         # Calls to custom clients.
-        self._client_tasks: set[asyncio.Task[None]] = set()
-        self._shutdown_hook: AsyncGeneratorType[None, None] | None = None  # see `_drain_at_shutdown`
+        self._client_tasks: dict[asyncio.Task[None], _ClientAttempt] = {}
+        self._shutdown_hook: AsyncGeneratorType[None, None] | None = None  # see `_ensure_shutdown_hook`
         # By server index, or under `None` for the requests that need no server.
         self._client_slots: WeakValueDictionary[int | None, asyncio.Semaphore] = WeakValueDictionary()
 
@@ -79,6 +87,8 @@ class LoopHost:
             host = hosts.setdefault(pool_id, LoopHost(LoopSession(engine)))
         return host
 
+    # -- closing -------------------------------------------------------------------------------------------------------
+
     async def drain(self) -> None:
         """Wait up to :data:`CLEANUP_TIMEOUT` for a closed pool's pending work, because the loop may stop next."""
         deadline = now() + CLEANUP_TIMEOUT
@@ -89,7 +99,7 @@ class LoopHost:
         """Disconnect if the pool is closed and idle. Return ``False`` if pending work prevents disconnecting."""
         if not self._session.is_closed():
             return True
-        if self._calls or self._client_tasks or self._session.is_busy():
+        if self._callers or self._client_tasks or self._session.is_busy():
             return False
 
         if self._thread and (thread := self._thread()):
@@ -102,6 +112,8 @@ class LoopHost:
         self._session.disconnect()
         return True
 
+    # -- operations ----------------------------------------------------------------------------------------------------
+
     async def run(self, operation: Operation, delegate: Delegate | None) -> None:
         """Run an operation to completion.
 
@@ -111,91 +123,97 @@ class LoopHost:
         Raises:
             BaseException: The calling task was canceled, or the delegate raised an exception.
         """
-        call = _Call(self, operation, delegate)
-        operation_id = self.start(operation, call)
+        caller = _Caller(self, operation, delegate)
+        operation_id = self.start(operation, caller)
         try:
-            await call.done
+            await caller.done
         except (Exception, asyncio.CancelledError):
-            call.cleaned_up = asyncio.get_running_loop().create_future()
-            if operation_id in self._calls:
+            caller.cleaned_up = asyncio.get_running_loop().create_future()
+            if operation_id in self._callers:
                 self._session.cancel(operation_id)
                 self._turn()
             else:  # the operation finished before this task resumed
-                call.finish(None)
-            await asyncio.wait((call.cleaned_up,), timeout=CLEANUP_TIMEOUT)
+                caller.finish(None)
+            await asyncio.wait((caller.cleaned_up,), timeout=CLEANUP_TIMEOUT)
             raise
 
     def start_now(self, release: Operation, delegate: Delegate | None) -> asyncio.Future[None]:
         """Send a release immediately, since the caller may block or stop the loop next. Return a completion future."""
-        call = _Call(self, release, delegate)
-        self.start(release, call)
+        caller = _Caller(self, release, delegate)
+        self.start(release, caller)
         if self._is_turn_scheduled:
             self._turn()
-        return call.done
+        return caller.done
 
-    def start(self, operation: Operation, call: "_Call") -> int:
-        """Start an operation and return its ID. ``call`` is notified on completion."""
-        # The session passes `call` back with each of the operation's client calls, as `ClientCall.delegate`.
-        operation_id = self._session.start(operation, call if call.delegate else None)
-        self._calls[operation_id] = call
-        if len(self._calls) > 1:
+    def start(self, operation: Operation, caller: "_Caller") -> int:
+        """Start an operation and return its ID. ``caller`` is notified on completion."""
+        operation_id = self._session.start(operation, caller if caller.delegate else None)
+        self._callers[operation_id] = caller
+        if len(self._callers) > 1:
             self._schedule_turn()  # batch the commands of all ready tasks into one write
         else:
             self._turn()
         return operation_id
 
-    def _schedule_turn(self) -> None:
-        if not self._is_turn_scheduled:
-            self._is_turn_scheduled = True
-            asyncio.get_running_loop().call_soon(self._turn, context=Context())
+    # -- calls to custom clients ---------------------------------------------------------------------------------------
 
-    def _call_client(self, client_call: ClientCall, timeout: float = CLIENT_TIMEOUT) -> None:
-        """Run one delegated client call in a new task, which is canceled after ``timeout`` seconds."""
-        call: _Call = client_call.delegate
-        delegate = cast("Delegate", call.delegate)  # only an operation with a delegate makes client calls
+    def _start_client_task(self, client_call: "ClientCall[_Caller]", timeout: float) -> None:
+        """Make one client call in a new task, which is canceled after ``timeout`` seconds."""
+        delegate = cast("Delegate", client_call.caller.delegate)  # only an operation with a delegate makes client calls
         deadline = now() + timeout
-        slots = self._client_slots.get(client_call.server) or asyncio.Semaphore(MAX_CLIENT_CALLS)
-        self._client_slots[client_call.server] = slots
+        slots = self._client_slots.get(client_call.server)
+        if slots is None:
+            slots = asyncio.Semaphore(MAX_CLIENT_CALLS)
+            self._client_slots[client_call.server] = slots
 
-        async def send() -> None:
-            async with slots:
-                # Don't store the reply in a variable: it may be an exception whose traceback refers to this frame.
-                client_call.reply(await delegate.respond_async(client_call.request))
-
-        def on_done(task: asyncio.Task[None]) -> None:
-            timer.cancel()
-            self._client_tasks.discard(task)
-            if task.cancelled() and _should_resend(client_call, timeout, deadline):
-                self._call_client(client_call, CLEANUP_TIMEOUT)
-                return
-
-            error = None if task.cancelled() else task.exception()
-            if error and not client_call.is_release and not call.done.done():
-                call.done.set_exception(error)
-            client_call.reply(error or TimeoutError("no answer"))  # ignored if `send` has already replied
-            self._schedule_turn()
-
-        task = delegate.context.run(asyncio.ensure_future, send())
+        task = delegate.context.run(asyncio.ensure_future, _call_client(client_call, delegate, slots))
         timer = asyncio.get_running_loop().call_later(timeout, task.cancel)
-        task.add_done_callback(on_done)
-        self._client_tasks.add(task)
+        self._client_tasks[task] = _ClientAttempt(client_call, timeout, deadline, timer)
+        task.add_done_callback(self._on_client_task_done)
+        self._ensure_shutdown_hook()
 
+    def _on_client_task_done(self, task: asyncio.Task[None]) -> None:
+        """Resend the task's client call, or else make sure that the engine gets a reply."""
+        attempt = self._client_tasks.pop(task)
+        attempt.timer.cancel()
+        client_call = attempt.client_call
+        if task.cancelled() and attempt.should_resend():
+            self._start_client_task(client_call, CLEANUP_TIMEOUT)
+            return
+
+        error = None if task.cancelled() else task.exception()
+        caller = client_call.caller
+        if error and not client_call.is_release and not caller.done.done():
+            caller.done.set_exception(error)
+        client_call.reply(error or TimeoutError("no answer"))  # ignored if the task has already replied
+        self._schedule_turn()
+
+    def _ensure_shutdown_hook(self) -> None:
+        """Make the loop wait for the client calls before it shuts down.
+
+        asyncio has no shutdown callback. But after canceling all tasks, ``asyncio.run`` closes every suspended async
+        generator, and waits for each. The hook is such a generator.
+        """
         if not self._shutdown_hook:
             self._shutdown_hook = cast("AsyncGeneratorType[None, None]", self._drain_at_shutdown())
-            _advance(self._shutdown_hook)
+            _advance(self._shutdown_hook)  # to its `yield`, which registers it with the loop
 
     async def _drain_at_shutdown(self) -> AsyncGenerator[None, None]:
-        """Keep the loop running until the client calls have finished.
-
-        This works because ``asyncio.run`` closes every async generator after canceling all tasks, and waits for each.
-        """
+        """Stay suspended until either the loop shuts down, or :meth:`_turn` finds that no client calls are left."""
         try:
             yield
-        except GeneratorExit:
+        except GeneratorExit:  # the loop is shutting down
             deadline = now() + 2 * CLEANUP_TIMEOUT
             while (self._client_tasks or self._is_turn_scheduled) and now() < deadline:  # noqa: ASYNC110 - nothing to await
                 await asyncio.sleep(DRAIN_POLL_INTERVAL)
         self._shutdown_hook = None
+
+    # -- turns ---------------------------------------------------------------------------------------------------------
+
+    def _schedule_turn(self) -> None:
+        if not self._is_turn_scheduled:
+            self._is_turn_scheduled = True
+            asyncio.get_running_loop().call_soon(self._turn, context=Context())
 
     def _turn(self) -> None:
         """Let the engine process incoming replies and expired timers."""
@@ -204,7 +222,7 @@ class LoopHost:
 
         # Start the calls to custom clients. Once none are left, let the shutdown hook finish.
         for client_call in client_calls:
-            self._call_client(client_call)
+            self._start_client_task(client_call, CLIENT_TIMEOUT)
         if self._shutdown_hook and not self._client_tasks and not self._shutdown_hook.ag_running:
             _advance(self._shutdown_hook)
 
@@ -215,7 +233,7 @@ class LoopHost:
         # Arrange for the next turn.
         if fd is not None and fd != self._watched_fd:
             Context().run(self._watch, fd)
-        if delay is None and len(self._calls) > len(finished):
+        if delay is None and len(self._callers) > len(finished):
             # A call is waiting for another thread, which cannot wake the loop if no file descriptor was available.
             delay = MAX_TURN_INTERVAL
         if delay is not None:
@@ -224,8 +242,8 @@ class LoopHost:
         # Wake the callers whose operations have finished.
         for operation_id, has_panicked in finished:
             error = RuntimeError("the engine panicked; see stderr for details") if has_panicked else None
-            self._calls.pop(operation_id).finish(error)
-        if not self._calls:
+            self._callers.pop(operation_id).finish(error)
+        if not self._callers:
             self.close_if_idle()
 
     def _watch(self, fd: int) -> None:
@@ -279,8 +297,8 @@ class _Timer:
             self.host._on_timer()
 
 
-class _Call:
-    """An operation in progress, and the futures that its caller waits on.
+class _Caller:
+    """The caller of an operation in progress: its delegate, and the futures that it waits on.
 
     Attributes:
         delegate: The operation's delegate, if any server uses a custom client.
@@ -316,17 +334,40 @@ class _Call:
             self.done.set_result(None)
 
 
-def _should_resend(client_call: ClientCall, timeout: float, deadline: float) -> bool:
-    """Return whether to resend a client call whose task was canceled.
+@dataclass(slots=True)
+class _ClientAttempt:
+    """One task's attempt at a client call.
 
-    ``asyncio.run`` cancels all tasks on shutdown. Such a call is resent once, because only a reply proves that a later
-    release cannot overtake it. A release is also resent once after it times out.
+    Attributes:
+        client_call: The engine's request.
+        timeout: :data:`CLIENT_TIMEOUT` for the first attempt, and :data:`CLEANUP_TIMEOUT` for the second and last.
+        deadline: When the timeout elapses.
+        timer: Cancels the task at the deadline.
     """
-    is_first_attempt = timeout > CLEANUP_TIMEOUT
-    if not is_first_attempt:
-        return False
-    was_cancelled_early = now() < deadline - CLEANUP_TIMEOUT
-    return was_cancelled_early or client_call.is_release
+
+    client_call: "ClientCall[_Caller]"
+    timeout: float
+    deadline: float
+    timer: asyncio.TimerHandle
+
+    def should_resend(self) -> bool:
+        """Return whether to resend the call, now that its task was canceled.
+
+        ``asyncio.run`` cancels all tasks on shutdown. Such a call is resent once, because only a reply proves that a
+        later release cannot overtake it. A release is also resent once after it times out.
+        """
+        is_first_attempt = self.timeout > CLEANUP_TIMEOUT
+        if not is_first_attempt:
+            return False
+        was_cancelled_early = now() < self.deadline - CLEANUP_TIMEOUT
+        return was_cancelled_early or self.client_call.is_release
+
+
+async def _call_client(client_call: "ClientCall[_Caller]", delegate: Delegate, slots: asyncio.Semaphore) -> None:
+    """Make a client call once one of the client's ``slots`` is free, and pass the reply to the engine."""
+    async with slots:
+        # Don't store the reply in a variable: it may be an exception whose traceback refers to this frame.
+        client_call.reply(await delegate.respond_async(client_call.request))
 
 
 def _advance(generator: AsyncGenerator[None, None]) -> None:
