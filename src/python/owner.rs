@@ -3,7 +3,7 @@
 //! Each context has a [`Record`] of the leases acquired there. A copy of the context, such as a child task's, inherits
 //! the record. The acquiring context drops a lease from the record when the last hold ends. If a `with` block loses its
 //! lease, a copy keeps that entry for as long as the mutex exists, so code that outlives the block never sees a later
-//! lease. The same goes for a lease that was [given up](super::hold), whose entry also stays in the acquiring context.
+//! lease.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -130,7 +130,7 @@ impl Record {
         }
     }
 
-    /// Returns whether an entry is for a held lease, or for the first of consecutive losses of a live mutex.
+    /// Returns whether an entry is for a held lease, or for the first of consecutive lost blocks of a live mutex.
     fn is_needed(&self, key: Key, owner: &Owner) -> bool {
         if owner.is_held() {
             return true;
@@ -140,16 +140,9 @@ impl Record {
             return false;
         }
 
-        // One entry is enough to hide later leases from this context. A superseded lease can stand in for a lost block,
-        // but not the reverse, because only the former absorbs a late release.
+        // One entry is enough to hide later leases from this context.
         let mut older_entries = self.entries.range(key.topic.key(0)..key);
         let previous = older_entries.next_back().map(|(_, previous)| previous.as_ref());
-        if previous.is_some_and(Owner::is_superseded) {
-            return false;
-        }
-        if owner.is_superseded() {
-            return true;
-        }
         owner.is_exited_lost_block() && !previous.is_some_and(Owner::is_exited_lost_block)
     }
 }
@@ -228,10 +221,6 @@ pub(super) struct Owner {
     pub(super) is_held: AtomicBool,
     /// Set when a block exits, and cleared when the release finishes without showing a loss.
     pub(super) may_be_lost: AtomicBool,
-    /// Set while the owner's latest `owned()` call has not returned `True`. Such an owner may never call `release()`.
-    pub(super) may_skip_release: AtomicBool,
-    /// Set when a successor replaces this owner's unreleased lease. Never cleared.
-    is_superseded: AtomicBool,
 }
 
 impl Owner {
@@ -246,8 +235,6 @@ impl Owner {
             read_lock: OnceLock::new(),
             is_held: AtomicBool::new(true),
             may_be_lost: AtomicBool::new(false),
-            may_skip_release: AtomicBool::new(false),
-            is_superseded: AtomicBool::new(false),
         });
         Record::add(py, owner.topic(), &owner)?;
         Ok(owner)
@@ -267,9 +254,6 @@ impl Owner {
 
     /// Records that the last hold ended, and removes this owner from the record of the current context.
     pub(super) fn unregister(&self, py: Python<'_>) -> PyResult<()> {
-        if self.is_superseded() {
-            return Ok(());
-        }
         self.is_held.store(false, Relaxed);
         let mut record = Record::current(py)?;
         let mut has_changed = record.entries.remove_mut(&self.topic().key(self.number));
@@ -279,23 +263,13 @@ impl Owner {
         if has_changed { record.store(py) } else { Ok(()) }
     }
 
-    /// Records that a successor has replaced this owner's unreleased lease. The records keep their entries.
-    pub(super) fn supersede(&self) {
-        self.is_superseded.store(true, Relaxed);
-        self.is_held.store(false, Relaxed);
-    }
-
-    pub(super) fn is_held(&self) -> bool {
+    fn is_held(&self) -> bool {
         self.is_held.load(Relaxed)
     }
 
     /// Returns whether this owner's block has exited, and may have lost its lease.
     fn is_exited_lost_block(&self) -> bool {
         self.may_be_lost() && !self.is_held()
-    }
-
-    pub(super) fn is_superseded(&self) -> bool {
-        self.is_superseded.load(Relaxed)
     }
 
     pub(super) fn may_be_lost(&self) -> bool {

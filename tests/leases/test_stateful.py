@@ -229,6 +229,19 @@ class Thread:
         self._pool.shutdown()
 
 
+class PoolCaller:
+    """A caller whose calls go to whichever thread of a shared pool is next, as under `run_in_executor`."""
+
+    def __init__(self, threads):
+        self._threads = threads
+
+    def call(self, function):
+        return next(self._threads).call(function)
+
+    def stop(self):
+        """Do nothing, because the threads belong to the pool."""
+
+
 class CallCancelledError(Exception):
     """A task was canceled during a call. The call is not retried, since a canceled release has ended its hold."""
 
@@ -287,7 +300,6 @@ class Hold:
     lease: Any
     end: Any
     is_block: bool
-    acquirer: Any
 
 
 class Callers(RuleBasedStateMachine):
@@ -304,18 +316,12 @@ class Callers(RuleBasedStateMachine):
             self.lock = dlm.mutex(name, reentrant=kind == "reentrant", timeout=0)
         self.callers = [self.new_caller() for _ in range(3)]
         self.holds, self.lost = [], []
-        self.given_up = []  # the lost holds that `owned()` has reported to their acquirer
-        self.losers = []  # the callers whose given-up hold a successor has replaced
 
     def valid(self):
         return {hold.lease for hold in self.holds if hold.lease not in self.lost}
 
     def is_in_a_lost_block(self, caller):
         return any(hold.caller is caller and hold.is_block and hold.lease in self.lost for hold in self.holds)
-
-    def has_lost(self, caller):
-        has_given_up = any(hold.caller is caller for hold in self.given_up)
-        return self.is_in_a_lost_block(caller) or has_given_up or caller in self.losers
 
     def acquire(self, caller):
         """Return the lease of a call of `acquire`, and the function that releases it."""
@@ -332,49 +338,36 @@ class Callers(RuleBasedStateMachine):
     def take(self, caller, how):
         """A child is a thread or a task that only acquires for its parent, as under `asyncio.wait_for`."""
         caller, valid = self.callers[caller], self.valid()
-        if how == "child" and self.kind == "mutex" and self.has_lost(caller):
-            return  # a loser can release nothing of its successor, not even of its own child
+        if how == "child" and self.kind == "mutex" and self.is_in_a_lost_block(caller):
+            return  # a lost block can release nothing of its successor, not even of its own child
         if how == "child" and self.kind != "reentrant":
             self.callers.append(self.new_caller())
         worker = self.callers[-1] if how == "child" and self.kind != "reentrant" else caller
-        blocking = [hold for hold in self.holds if hold not in self.given_up]
-        outer = [hold.lease for hold in blocking if self.kind == "reentrant" and hold.caller is caller]
+        outer = [hold.lease for hold in self.holds if self.kind == "reentrant" and hold.caller is caller]
         try:
             lease, end = caller.begin_block(self.lock) if how == "block" else self.acquire(worker)
         except LockContended:
             assert not outer, "the holder could not enter again"
-            assert len(valid if self.kind == "semaphore" else blocking) >= self.permits, "a free lock was refused"
+            assert len(valid if self.kind == "semaphore" else self.holds) >= self.permits, "a free lock was refused"
         except LockLost:
             assert outer[0] in self.lost, "a healthy lease could not be entered again"
         except CallCancelledError:
             assert self.is_in_a_lost_block(worker), "a task was canceled without a loss"
         else:
             assert lease is outer[0] if outer else lease not in valid and len(valid) < self.permits, "too many holders"
-            if not outer:
-                self.losers += [hold.caller for hold in self.given_up if hold in self.holds]
-                self.holds, self.given_up = blocking, []
-            self.holds.append(Hold(caller, lease, end, is_block=how == "block", acquirer=worker))
+            self.holds.append(Hold(caller, lease, end, is_block=how == "block"))
 
-    @rule(loser=CLIENTS, successor=CLIENTS, how=st.sampled_from([None, "block", "call", "child"]))
-    def skip_release_after_loss(self, loser, successor, how):
-        """redis-py's idiom: a caller does not release a lock that `owned()` reports as gone."""
-        self.take(loser, "call")
-        caller = self.callers[loser]
-        own = [hold for hold in self.holds if hold.caller is caller]
-        if self.kind == "semaphore" or not own or any(hold.is_block or hold.acquirer is not caller for hold in own):
+    @rule(loser=CLIENTS, successor=CLIENTS, how=st.sampled_from(["block", "call", "child"]))
+    def release_after_owned_reports_loss(self, loser, successor, how):
+        """Another caller tries to acquire between a loser's `owned()` and its `release()`, which must free nobody."""
+        if self.kind == "semaphore" or self.holds:
             return
+        self.take(loser, "call")
         self.lose(1, None, None)
-        assert not caller.call(self.lock.owned)
-        self.given_up += own
-        if how:
-            self.take(successor, how)
-
-    @invariant()
-    def a_loser_cannot_release_another_callers_lock(self):
-        for caller in self.losers:
-            if not any(hold.caller is caller for hold in self.holds):
-                with pytest.raises(LockLost):
-                    caller.call(self.lock.release)
+        assert not self.callers[loser].call(self.lock.owned)
+        self.take(successor, how)
+        self.end(age=len(self.holds))
+        self.each_hold_has_its_own_lock_until_it_ends()
 
     @rule(age=AGES)
     def end(self, age):
@@ -422,6 +415,26 @@ class Callers(RuleBasedStateMachine):
             caller.stop()
 
 
+class PoolCallers(Callers):
+    """Callers that share pool threads, so that a thread does not identify a caller."""
+
+    def __init__(self, servers, kind, size):
+        super().__init__(servers, kind, loop=None)
+        self.threads = self.callers
+        rotation = itertools.cycle(self.threads[:size])
+        self.callers = [PoolCaller(rotation) for _ in range(3)]
+
+    @rule(caller=CLIENTS, how=st.just("call"))
+    def take(self, caller, how):  # noqa: ARG002
+        """Always call `acquire`, because a block stays in one thread."""
+        super().take(caller, "call")
+
+    def teardown(self):
+        super().teardown()
+        for thread in self.threads:
+            thread.stop()
+
+
 def explore(machine, loop):
     options = settings(
         max_examples=EXAMPLES or 20,
@@ -450,3 +463,9 @@ def test_lease_invariants(servers, through):
 def test_shared_lock_invariants(servers, lock, callers):
     loop = LoopThread()
     explore(lambda: Callers(servers, lock, loop if callers == "tasks" else None), loop)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("threads", [1, 2])
+def test_shared_lock_invariants_in_thread_pool(servers, threads):
+    explore(lambda: PoolCallers(servers, "mutex", threads), LoopThread())
