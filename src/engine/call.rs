@@ -26,7 +26,7 @@ use crate::quorum;
 use crate::timing::{REPLY_TIMEOUT, STALL_TIMEOUT};
 use crate::wire::script::Grant;
 
-/// The maximum number of extra rounds after collisions in a non-blocking attempt, in addition to one per permit.
+/// The maximum number of extra rounds after collisions in a call that never queues, in addition to one per permit.
 const MAX_SPLIT_RETRIES: usize = 3;
 
 /// How an attempt ended.
@@ -127,8 +127,8 @@ impl Call {
 
     /// Makes an attempt without waiting for a turn in the queue.
     ///
-    /// Except for `lock()`, the result is conclusive, as with a local mutex: the round is retried if callers may have
-    /// split the votes or chosen the same permit.
+    /// Unless the call can go on to queue, the result is conclusive, as with a local mutex: the round is retried if
+    /// callers may have split the votes or chosen the same permit.
     pub(super) async fn attempt_outside_queue(
         &mut self,
         masters: &Masters,
@@ -141,9 +141,9 @@ impl Call {
 
         let mut plan = AttemptPlan::with_full_timeout(masters.handle().now(), timeout_at);
         plan.extra_rounds = match request.retry {
-            Retry::Count(_) => 0,
+            Retry::Count(_) if masters.are_called_in_order() => 0,
             Retry::Until(_) => request.target.permits().len(),
-            Retry::Never => request.target.permits().len() + MAX_SPLIT_RETRIES,
+            Retry::Never | Retry::Count(_) => request.target.permits().len() + MAX_SPLIT_RETRIES,
         };
         self.attempt(masters, request, plan, cancel).await
     }
@@ -156,6 +156,7 @@ impl Call {
         mut plan: AttemptPlan,
         cancel: &mut Cancel,
     ) -> AttemptResult {
+        request.progress.attempts.fetch_add(1, Ordering::Relaxed);
         let resources = match (&request.target, plan.permit) {
             (Target::All(_) | Target::Side(..), _) => request.target.names(),
             (Target::Any(permits), Some(permit)) => slice::from_ref(&permits[permit]),
@@ -239,7 +240,6 @@ impl Call {
                 limit: plan.limit,
                 stall_budget: STALL_TIMEOUT.saturating_sub(self.stalled_for),
             };
-            request.progress.rounds.fetch_add(1, Ordering::Relaxed);
             let votes = match round(masters, request, round_plan, &mut self.highest_token, cancel).await {
                 Ok(held) => {
                     masters.record_success(request);

@@ -21,6 +21,9 @@ pub trait Delegate: Debug + Send + Sync {
     /// commands may run in any order.
     fn call(&self, master: usize, command: &Cmd) -> Option<BoxFuture<'static, Result<Value, Error>>>;
 
+    /// Returns whether each command finishes before the next one starts, as in a thread.
+    fn is_sequential(&self) -> bool;
+
     /// Generates the lock value for the next round, or returns `None` to let the engine generate one.
     fn generate_value(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>>;
 

@@ -31,23 +31,26 @@ use crate::wire::script::{self, UnlockScript};
 /// The engine's handle to the Python delegate of one operation.
 #[derive(Debug)]
 pub(super) struct PyDelegate {
-    /// Passed back with each call, so that an event loop can tell its operations apart. Python's `None` for a thread.
-    caller: Arc<Py<PyAny>>,
+    /// Passed back with each call, so that an event loop can tell its operations apart. `None` for a thread.
+    caller: Option<Arc<Py<PyAny>>>,
     outbox: Arc<Outbox>,
     /// The operation's release script. `None` for an operation that only reads.
     unlock_script: Option<Arc<UnlockScript>>,
 }
 
 impl PyDelegate {
-    pub(super) fn new(caller: Py<PyAny>, outbox: Arc<Outbox>, unlock_script: Option<Arc<UnlockScript>>) -> Arc<Self> {
-        Arc::new(Self { caller: Arc::new(caller), outbox, unlock_script })
+    pub(super) fn new(
+        caller: Option<Py<PyAny>>,
+        outbox: Arc<Outbox>,
+        unlock_script: Option<Arc<UnlockScript>>,
+    ) -> Arc<Self> {
+        Arc::new(Self { caller: caller.map(Arc::new), outbox, unlock_script })
     }
 
     /// Queues `request` for Python immediately, and returns a future for the reply.
     fn submit(&self, request: DelegateRequest) -> BoxFuture<'static, Result<Value, Error>> {
         let (sender, receiver) = oneshot::channel();
-        let call =
-            ClientCall { request, caller: Arc::clone(&self.caller), reply_to: Some(sender), outbox: Weak::new() };
+        let call = ClientCall { request, caller: self.caller.clone(), reply_to: Some(sender), outbox: Weak::new() };
         self.outbox.push(call);
         receiver.map(|reply| reply.unwrap_or(Err(Error::NotAwaited))).boxed()
     }
@@ -57,6 +60,10 @@ impl Delegate for PyDelegate {
     fn call(&self, master: usize, command: &Cmd) -> Option<BoxFuture<'static, Result<Value, Error>>> {
         let command = ClientCommand::recognize(command, self.unlock_script.as_deref())?;
         Some(self.submit(DelegateRequest::Send { server: master, command }))
+    }
+
+    fn is_sequential(&self) -> bool {
+        self.caller.is_none()
     }
 
     fn generate_value(&self) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>> {
@@ -93,7 +100,7 @@ pub(super) enum DelegateRequest {
 pub(super) struct ClientCall {
     #[pyo3(get)]
     request: DelegateRequest,
-    caller: Arc<Py<PyAny>>,
+    caller: Option<Arc<Py<PyAny>>>,
     /// `None` once the call has ended.
     reply_to: Option<oneshot::Sender<Result<Value, Error>>>,
     /// The outbox in which later calls may be queued behind this one. Set when an acquire or release is handed out, and
@@ -104,8 +111,8 @@ pub(super) struct ClientCall {
 #[pymethods]
 impl ClientCall {
     #[getter]
-    fn caller(&self) -> &Py<PyAny> {
-        &self.caller
+    fn caller(&self) -> Option<&Py<PyAny>> {
+        self.caller.as_deref()
     }
 
     #[getter]

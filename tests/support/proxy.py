@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import random
 import socket
 import struct
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
     from .tls import TlsFront
 
 CHUNK = 65_536
+SET = b"$3\r\nSET\r\n"
 
 
 class Mode(Enum):
@@ -60,6 +62,8 @@ class Proxy:
         jitter: the longest random extra delay, in seconds. The order is kept.
         drip: seconds between bytes in `Mode.DRIP`.
         alerts: how many of the next connections get the TLS alert ``handshake_failure`` instead of reaching the server.
+        allowed_sets: how many ``SET`` commands may pass in all. The next one, and whatever follows it on its
+            connection, is held back until this is raised.
         links: all connections so far, in order.
     """
 
@@ -70,6 +74,8 @@ class Proxy:
         self.delay = self.delay_requests = self.jitter = 0.0
         self.drip = 0.001
         self.alerts = 0
+        self.allowed_sets = math.inf
+        self._passed_sets = 0
         self.links: list[Link] = []
         self._random = random.Random(seed)  # seeded, so that a run can be repeated
         self._listener = Listener(self._serve, self.host)
@@ -84,6 +90,11 @@ class Proxy:
     def sent(self) -> int:
         """Bytes that clients wrote on all connections."""
         return sum(len(link.sent) for link in self.links)
+
+    @property
+    def sets(self) -> int:
+        """The number of ``SET`` commands that clients wrote on all connections, delivered or not."""
+        return sum(link.sent.count(SET) for link in self.links)
 
     def refuse(self) -> None:
         """Reject new connection attempts with RST (ECONNREFUSED). Open connections stay open."""
@@ -166,7 +177,19 @@ class Proxy:
             if self.mode is Mode.HALF_OPEN:
                 link.server.close()
             elif not (link.forgotten or self._lost(up=up)):
-                await self._write(sink, data, up=up)
+                rest = await self._hold_back_sets(sink, data) if up else data
+                await self._write(sink, rest, up=up)
+
+    async def _hold_back_sets(self, sink: asyncio.StreamWriter, data: bytes) -> bytes:
+        """Wait until the ``SET`` commands in ``data`` may pass, and return what remains to be written."""
+        sets = data.count(SET)
+        while sets and self._passed_sets + sets > self.allowed_sets:
+            start = data.index(SET)
+            sink.write(data[:start])
+            data = data[start:]
+            await asyncio.sleep(0.001)
+        self._passed_sets += sets
+        return data
 
     def _lost(self, *, up: bool) -> bool:
         return self.mode is Mode.SWALLOW or (self.mode is Mode.SWALLOW_REPLIES and not up)
