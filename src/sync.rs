@@ -39,10 +39,15 @@ pub(crate) fn poll(
 #[derive(Debug, Default)]
 pub(crate) struct TaskCounter(Arc<()>);
 
+/// Counts as one task in a [`TaskCounter`] until dropped.
+pub(crate) struct TaskGuard {
+    _counter: Arc<()>,
+}
+
 impl TaskCounter {
     /// Increments the count until the returned guard is dropped.
-    pub(crate) fn enter(&self) -> impl Send + use<> {
-        Arc::clone(&self.0)
+    pub(crate) fn enter(&self) -> TaskGuard {
+        TaskGuard { _counter: Arc::clone(&self.0) }
     }
 
     /// Returns the number of live guards.

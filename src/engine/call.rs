@@ -82,8 +82,11 @@ impl AttemptPlan {
 #[derive(Debug, Clone)]
 pub struct Call {
     pub(super) start: Instant,
-    /// How long the most recent failed round took.
-    pub(super) round_duration: Duration,
+    /// How many attempts of `lock()` have failed. Stays 0 for any other call.
+    pub(super) failed_attempts: u64,
+    /// Set by each failed attempt of `lock()`, unless all masters are delegated. The delegate then gets the exact retry
+    /// delay, because a patched `time.sleep` or a virtual clock may skip it.
+    pub(super) retry_at: Option<Instant>,
     /// Each master's vote in the most recent failed round. `None` until a round has failed.
     pub(super) votes: Option<Vec<Vote>>,
     /// The highest fencing token that any master has reported.
@@ -105,7 +108,8 @@ impl Call {
         }
         Self {
             start: masters.handle().now(),
-            round_duration: Duration::ZERO,
+            failed_attempts: 0,
+            retry_at: None,
             votes: None,
             highest_token: 0,
             has_reconnected: false,
@@ -282,7 +286,6 @@ impl Call {
 
     /// Records how long a failed round took. Unless a master refused the lock, that time counts as a stall.
     fn record_round_duration(&mut self, duration: Duration, votes: &[Vote]) {
-        self.round_duration = duration;
         if votes.contains(&Ok(Grant::Refused)) {
             self.stalled_for = Duration::ZERO;
         } else {

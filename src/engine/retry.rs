@@ -3,6 +3,9 @@
 //! Every attempt, including the last, is followed by `retry_delay`. Programs rely on this timing: they choose
 //! `retry_count` to outlast a holder, or call `lock()` in a loop with no delay of their own.
 //!
+//! Each retry is one step: sleep until [`Call::retry_at`], then attempt. A thread does that sleeping before it checks
+//! out a session for the step, so a sleeping thread needs no connection.
+//!
 //! `lock()` stays out of the wait queue, which would starve callers with fewer retries, and redlock-py's callers.
 
 use std::time::Duration;
@@ -10,86 +13,90 @@ use std::time::Duration;
 use futures_util::future::FusedFuture;
 use rand::RngExt;
 
+use crate::clock::Instant;
 use crate::engine::call::{AttemptResult, Call};
-use crate::engine::request::{Cancel, Held, Request, Vote};
+use crate::engine::request::{Cancel, Request};
 use crate::engine::{Masters, give_up};
-use crate::timing::{MIN_RETRY_DELAY, REPLY_TIMEOUT};
+use crate::timing::MIN_RETRY_DELAY;
 
 /// The first two attempts may each have to connect, so only a later one shows that the TTL is too short.
 const ATTEMPTS_BEFORE_WARNING: u64 = 3;
 
 impl Call {
-    /// Makes one of `lock()`'s attempts.
+    /// Returns whether this is a `lock()` call with a failed attempt, whose next step is a retry.
+    #[must_use]
+    pub const fn is_retrying(&self) -> bool {
+        self.failed_attempts > 0
+    }
+
+    /// Returns when the current retry delay elapses, if the host may sleep until then before it runs the next step.
+    #[must_use]
+    pub const fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Makes one of `lock()`'s attempts, and starts the retry delay if the attempt fails.
     ///
     /// Like redlock-py, `lock()` accepts a TTL that is too short to ever be valid. Each attempt then fails without
     /// contacting the masters. All other calls reject such a TTL before they reach the engine.
-    pub(super) async fn attempt_if_ttl_is_usable(
+    pub(super) async fn attempt_and_schedule_retry(
         &mut self,
         masters: &Masters,
         request: &Request,
         cancel: &mut Cancel,
     ) -> AttemptResult {
-        if !request.has_usable_ttl() {
+        if request.has_usable_ttl() {
+            let result = self.attempt_outside_queue(masters, request, cancel).await;
+            if result.is_final() {
+                return result;
+            }
+        } else {
             give_up::warn_of_unusable_ttl(masters, request);
-            return AttemptResult::MayRetry;
         }
-        self.attempt_outside_queue(masters, request, cancel).await
+
+        self.failed_attempts += 1;
+        self.retry_at = if masters.are_all_delegated() { None } else { Some(choose_retry_time(masters, request)) };
+        AttemptResult::MayRetry
     }
 
-    /// Continues after a failed first attempt, until the lock is acquired or the call has made `attempts` in all.
+    /// Sleeps for the rest of the retry delay. Then makes the next attempt, unless the call has made `attempts` in all.
     pub(super) async fn sleep_and_retry(
-        mut self,
+        &mut self,
         masters: &Masters,
         request: &Request,
         attempts: u64,
-        mut cancel: Cancel,
-    ) -> Result<Held, Vec<Vote>> {
-        let _retrying = masters.contention.retrying.enter();
-        let delay = request.retry_delay.max(MIN_RETRY_DELAY);
-        let mut previous_jitter = Duration::ZERO;
-
-        for failed_attempts in 1..=attempts {
-            let is_last = failed_attempts == attempts;
-
-            // Sleep even after the last attempt, as redlock-py does. Each delay makes up for the jitter of the previous
-            // one, so that the total time stays the same.
-            let next_delay = if is_last { Duration::ZERO } else { delay };
-            let jitter = self.jitter(masters, next_delay);
-            let retry_at = masters.handle().now().after(delay).after(jitter).before(previous_jitter);
-            previous_jitter = jitter;
-            masters.back_off(retry_at, retry_at, &mut cancel).await;
-            if cancel.is_terminated() {
-                break;
-            }
-
-            let votes = self.votes.as_deref().unwrap_or_default();
-            if is_last || failed_attempts >= ATTEMPTS_BEFORE_WARNING {
-                give_up::warn_if_too_slow(masters, request, votes);
-            }
-            if is_last {
-                give_up::log_if_outage(masters, request, votes);
-                break;
-            }
-
-            match self.attempt_if_ttl_is_usable(masters, request, &mut cancel).await {
-                AttemptResult::Acquired(held) => return Ok(held),
-                AttemptResult::Failed(votes) => return Err(votes),
-                AttemptResult::MayRetry => {}
-            }
+        cancel: &mut Cancel,
+    ) -> AttemptResult {
+        let delay = match self.retry_at {
+            Some(retry_at) => retry_at.since(masters.handle().now()),
+            None => request.retry_delay.max(MIN_RETRY_DELAY),
+        };
+        if !delay.is_zero() {
+            masters.back_off(delay, delay, cancel).await;
         }
-        Err(self.votes.unwrap_or_default())
-    }
-
-    /// Returns a random extra delay after a split vote, so that the same callers don't collide again. Otherwise zero.
-    ///
-    /// The range is the `next_delay` that can absorb the jitter, plus the time of two rounds, which separates callers
-    /// even if no delay follows. Source: "Retry on failure" in the Redis documentation.
-    fn jitter(&self, masters: &Masters, next_delay: Duration) -> Duration {
-        if !self.was_split() {
-            return Duration::ZERO;
+        let votes = self.votes.as_deref().unwrap_or_default();
+        if cancel.is_terminated() {
+            return AttemptResult::Failed(votes.to_vec());
         }
-        let two_rounds = (2 * self.round_duration).min(REPLY_TIMEOUT); // the process may have been paused in mid-round
-        let longest = next_delay.saturating_add(two_rounds);
-        masters.handle().with_random(|random| random.random_range(Duration::ZERO..=longest))
+
+        let was_last = self.failed_attempts >= attempts;
+        if was_last || self.failed_attempts >= ATTEMPTS_BEFORE_WARNING {
+            give_up::warn_if_too_slow(masters, request, votes);
+        }
+        if was_last {
+            give_up::log_if_outage(masters, request, votes);
+            return AttemptResult::Failed(votes.to_vec());
+        }
+        self.attempt_and_schedule_retry(masters, request, cancel).await
     }
+}
+
+/// Returns the end of a retry delay that starts now, lengthened at random by up to a tenth.
+///
+/// Without this jitter, callers that failed together would retry together, and only one of them would succeed each
+/// time. Source: "Retry on failure" in the Redis documentation.
+fn choose_retry_time(masters: &Masters, request: &Request) -> Instant {
+    let delay = request.retry_delay.max(MIN_RETRY_DELAY);
+    let jitter = masters.handle().with_random(|random| random.random_range(Duration::ZERO..=delay / 10));
+    masters.handle().now().after(delay).after(jitter)
 }

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use crate::clock::{BootClock, Clock};
+use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::request::Cancel;
 use crate::engine::{Session, SessionContext};
 use crate::os::{self, Pid, getpid};
@@ -114,6 +114,17 @@ pub fn wait_once<E>(
     let now = BootClock.now();
     let timeout = awaited.deadline.map_or(MAX_CALLER_WAIT, |deadline| deadline.since(now).min(MAX_CALLER_WAIT));
     wait(&awaited.sources, timeout)
+}
+
+/// Calls `wait` without any sources until `deadline` has passed, or `wait` fails.
+pub fn sleep_until<E>(
+    deadline: Instant,
+    wait: &mut impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
+) -> Result<(), E> {
+    while BootClock.now() < deadline {
+        wait(&[], deadline.since(BootClock.now()).min(MAX_CALLER_WAIT))?;
+    }
+    Ok(())
 }
 
 /// Wraps `wait` in a wait function for [`run`] that also checks for signals.

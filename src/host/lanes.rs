@@ -1,7 +1,8 @@
 //! The two lanes in which a blocking call can run.
 //!
-//! Work that takes a single round trip runs on the calling thread. Waiting for a lock runs on the driver thread, where
-//! all waiting callers share one session, so a waiting thread does not need a connection.
+//! Work that takes a single round trip runs on the calling thread, and so does each retry of `lock()`. Waiting in a
+//! lock's queue runs on the driver thread, where all waiting callers share one session, so a waiting thread does not
+//! need a connection.
 //!
 //! Only the main thread and greenlets wait on a dedicated descriptor. Signals must be able to interrupt the main
 //! thread, and gevent and eventlet switch greenlets inside their `select` modules.

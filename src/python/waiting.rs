@@ -13,6 +13,7 @@ use pyo3::types::{PyCFunction, PyDict};
 use rustix::fd::{AsRawFd, OwnedFd, RawFd};
 use rustix::io::Errno;
 
+use crate::clock::Instant;
 use crate::engine::SessionContext;
 use crate::engine::request::Cancel;
 use crate::host::blocking::{self, Completion};
@@ -130,6 +131,16 @@ impl<'a> Caller<'a> {
         ))
     }
 
+    /// Sleeps without a session or a descriptor, while signal handlers and other greenlets can run.
+    pub(super) fn sleep_until(self, py: Python<'_>, deadline: Instant) -> PyResult<()> {
+        match greenlets::cooperative_select(py)? {
+            None => py.detach(|| blocking::sleep_until(deadline, &mut self.detached_wait())),
+            Some(select) => blocking::sleep_until(deadline, &mut |sources, timeout| {
+                self.wait_cooperatively(&select, sources, timeout)
+            }),
+        }
+    }
+
     /// Waits using a cooperative `select` module, without detaching from the interpreter. Greenlets share one native
     /// thread, so detaching would corrupt the binding's per-thread attachment state.
     pub(super) fn wait_cooperatively(
@@ -141,7 +152,7 @@ impl<'a> Caller<'a> {
         debug_log::write_overdue(select.py(), self.pool.event_log())?;
         credentials::start_greenlets();
 
-        let combined = combined_descriptor(sources);
+        let combined = if sources.is_empty() { None } else { combined_descriptor(sources) };
         if let Some(combined) = &combined {
             yield_until_ready(select, &[combined.as_raw_fd()], &[], timeout)?;
         } else {

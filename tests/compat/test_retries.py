@@ -103,7 +103,7 @@ def test_split_vote_does_not_repeat(interface, masters, through):
     assert winners >= 5
 
 
-def test_jitter_keeps_total_time(interface, servers, timed):
+def test_jitter_adds_little_time(interface, servers, timed):
     occupy(servers[:2])
     dlm = interface.manager(servers, 10, 0.1)
     start = time.monotonic()
@@ -111,7 +111,25 @@ def test_jitter_keeps_total_time(interface, servers, timed):
     elapsed = time.monotonic() - start
     assert elapsed >= 1
     if timed:
-        assert elapsed < 1.25  # uncompensated jitter would add about 0.45
+        assert elapsed < 1.25
+
+
+@pytest.mark.timing
+def test_callers_that_fail_together_retry_apart(interface, masters):
+    """In lockstep, only one caller would succeed per attempt."""
+    (server,) = masters(1)
+    dlm = interface.manager([server], 2, 1.0)
+    barrier = threading.Barrier(8)
+
+    def call(_):
+        barrier.wait()
+        if lock := dlm.lock("r", TTL):
+            time.sleep(0.004)
+            dlm.unlock(lock)
+        return bool(lock)
+
+    with ThreadPoolExecutor(8) as pool:
+        assert sum(pool.map(call, range(3 * 8))) >= 12
 
 
 def test_retrying_call_counts_as_waiting(interface, masters):

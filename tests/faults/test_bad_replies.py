@@ -496,7 +496,7 @@ def test_failed_attempts_reuse_connections(scripted):
     server = scripted(always("SET", NIL))
     dlm = manager([server], retry_count=20, retry_delay=0.001)
     assert dlm.lock("r", TTL) is False
-    assert server.connections == 2  # the second connection is shared by all waiters
+    assert server.connections == 1
 
 
 def test_lock_and_unlock_wire_commands(scripted):

@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from support.locks import TTL, manager, nothing_left
+from support.locks import TTL, manager, nothing_left, occupy, patient
 from support.programs import run
 
 LIBRARIES = {
@@ -64,6 +64,25 @@ def program(request):
         return run(source, *(server.url for server in servers), timeout=30).split()
 
     return run_patched
+
+
+@pytest.mark.linux("counts descriptors in /proc")
+@pytest.mark.parametrize("setup", ["", "dlm.get_unique_id = lambda: os.urandom(8)"], ids=["plain", "custom values"])
+def test_sleeping_between_attempts_needs_no_descriptor(program, masters, setup):
+    (server,) = masters(1)
+    occupy([server], ttl=300_000)
+    source = f"""
+dlm = Redlock(urls, 2, 600)
+{setup}
+descriptors = []
+for waiters in range(1, 21):
+    spawn(dlm.lock, "r", 20_000)
+    while dlm.stats().waiting < waiters:
+        sleep(0.001)
+    descriptors.append(len(os.listdir("/proc/self/fd")))
+say(descriptors[-1] - descriptors[0])
+"""
+    assert program(source, [patient(server)]) == ["0"]
 
 
 def test_waiting_for_lock_yields(program, masters, timed):

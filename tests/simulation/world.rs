@@ -40,6 +40,8 @@ pub enum Event {
     Timer { session: usize, deadline: Nanos },
     /// A worker takes its next step.
     Step { worker: usize },
+    /// A thread's retry delay elapses.
+    Retry { worker: usize, op: usize },
     /// A worker's call is canceled.
     Cancel { worker: usize, op: usize },
     /// A fault of the plan, by its index.
@@ -413,6 +415,7 @@ impl World {
                 }
             }
             Event::Step { worker } => self.step(worker),
+            Event::Retry { worker, op } => self.retry(worker, op),
             Event::Cancel { worker, op } => self.cancel(worker, op),
             Event::Fault { index } => self.inject_fault(index),
             Event::Recover { master } => self.recover(master),
@@ -622,7 +625,9 @@ impl World {
             }
         }
         let is_wait = |event: &Event| match event {
-            Event::Extend { worker, .. } | Event::Tell { worker, .. } => Some((*worker, true)),
+            Event::Extend { worker, .. } | Event::Tell { worker, .. } | Event::Retry { worker, .. } => {
+                Some((*worker, true))
+            }
             Event::Step { worker } | Event::Cancel { worker, .. } => Some((*worker, false)),
             _ => None,
         };

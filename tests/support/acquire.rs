@@ -1,4 +1,4 @@
-//! Runs both steps of an acquisition in one session. Shared by the Rust tests.
+//! Runs all steps of an acquisition in one session. Shared by the Rust tests.
 
 use redlock::engine::SessionContext;
 use redlock::engine::acquire::{AttemptResult, Call};
@@ -11,9 +11,12 @@ pub(crate) async fn acquire(
     mut cancel: Cancel,
 ) -> Result<Held, Vec<Vote>> {
     let mut call = Call::new(context, request);
-    match call.begin(context, request, &mut cancel).await {
-        AttemptResult::Acquired(held) => Ok(held),
-        AttemptResult::Failed(votes) => Err(votes),
-        AttemptResult::MayRetry => call.wait(context, request, cancel).await,
+    let mut result = call.begin(context, request, &mut cancel).await;
+    loop {
+        match result {
+            AttemptResult::Acquired(held) => return Ok(held),
+            AttemptResult::Failed(votes) => return Err(votes),
+            AttemptResult::MayRetry => result = call.resume(context, request, &mut cancel).await,
+        }
     }
 }
