@@ -157,9 +157,10 @@ class LoopHost:
 
     # -- calls to custom clients ---------------------------------------------------------------------------------------
 
-    def _start_client_task(self, client_call: "ClientCall[_Caller]", timeout: float) -> None:
-        """Make one client call in a new task, which is canceled after ``timeout`` seconds."""
+    def _start_client_task(self, client_call: "ClientCall[_Caller]", *, is_resend: bool) -> None:
+        """Make one client call in a new task, which is canceled if it takes too long."""
         delegate = cast("Delegate", client_call.caller.delegate)  # only an operation with a delegate makes client calls
+        timeout = CLEANUP_TIMEOUT if is_resend else CLIENT_TIMEOUT
         deadline = now() + timeout
         slots = self._client_slots.get(client_call.server)
         if slots is None:
@@ -168,7 +169,7 @@ class LoopHost:
 
         task = delegate.context.run(asyncio.ensure_future, _call_client(client_call, delegate, slots))
         timer = asyncio.get_running_loop().call_later(timeout, task.cancel)
-        self._client_tasks[task] = _ClientAttempt(client_call, timeout, deadline, timer)
+        self._client_tasks[task] = _ClientAttempt(client_call, is_resend, deadline, timer)
         task.add_done_callback(self._on_client_task_done)
         self._ensure_shutdown_hook()
 
@@ -178,7 +179,7 @@ class LoopHost:
         attempt.timer.cancel()
         client_call = attempt.client_call
         if task.cancelled() and attempt.should_resend():
-            self._start_client_task(client_call, CLEANUP_TIMEOUT)
+            self._start_client_task(client_call, is_resend=True)
             return
 
         error = None if task.cancelled() else task.exception()
@@ -222,7 +223,7 @@ class LoopHost:
 
         # Start the calls to custom clients. Once none are left, let the shutdown hook finish.
         for client_call in client_calls:
-            self._start_client_task(client_call, CLIENT_TIMEOUT)
+            self._start_client_task(client_call, is_resend=False)
         if self._shutdown_hook and not self._client_tasks and not self._shutdown_hook.ag_running:
             _advance(self._shutdown_hook)
 
@@ -340,13 +341,13 @@ class _ClientAttempt:
 
     Attributes:
         client_call: The engine's request.
-        timeout: :data:`CLIENT_TIMEOUT` for the first attempt, and :data:`CLEANUP_TIMEOUT` for the second and last.
-        deadline: When the timeout elapses.
+        is_resend: Whether this is the second and last attempt.
+        deadline: When the attempt times out.
         timer: Cancels the task at the deadline.
     """
 
     client_call: "ClientCall[_Caller]"
-    timeout: float
+    is_resend: bool
     deadline: float
     timer: asyncio.TimerHandle
 
@@ -356,8 +357,7 @@ class _ClientAttempt:
         ``asyncio.run`` cancels all tasks on shutdown. Such a call is resent once, because only a reply proves that a
         later release cannot overtake it. A release is also resent once after it times out.
         """
-        is_first_attempt = self.timeout > CLEANUP_TIMEOUT
-        if not is_first_attempt:
+        if self.is_resend:
             return False
         was_cancelled_early = now() < self.deadline - CLEANUP_TIMEOUT
         return was_cancelled_early or self.client_call.is_release
