@@ -260,6 +260,10 @@ def test_durations_are_formatted(ms, text):
     assert durations.format_duration(ms) == text
 
 
+def test_duration_that_rounds_to_a_second_is_shown_in_seconds():
+    assert [durations.format_duration(ms) for ms in (999.4, 999.5, 999.7)] == ["999ms", "1.0s", "1.0s"]
+
+
 @pytest.mark.parametrize("env, colorful", [({}, True), ({"NO_COLOR": "1"}, False), ({"TERM": "dumb"}, False)])
 def test_color_honors_no_color_and_term(monkeypatch, env, colorful):
     for name in ("NO_COLOR", "TERM"):

@@ -114,7 +114,7 @@ def format_duration(ms: float | None) -> str:
         return ""
     if ms < 1:
         return f"{ms:.2f}ms"
-    if ms < _UNITS_MS["s"]:
+    if round(ms) < _UNITS_MS["s"]:
         return f"{ms:.3g}ms"
     if ms < _UNITS_MS["m"]:
         return f"{ms / 1_000:.1f}s"
