@@ -6,15 +6,19 @@
 
 use std::cell::Cell;
 
+use pyo3::intern;
 use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use pyo3::types::PyDict;
+
+/// `sys.modules`. Set by [`install`], because an import during a collection could run Python code.
+static MODULES: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
 
 /// Whether the current thread is running a collection.
 #[derive(Clone, Copy)]
 enum Collection {
     Idle,
-    /// No finalizer has called this library yet.
-    Started,
-    /// Finalizers run in the greenlet with this address, if any. Other greenlets run while one of them waits for Redis.
+    /// Finalizers run in the greenlet with this address, if any. Other greenlets run whenever a finalizer yields.
     InGreenlet(Option<usize>),
 }
 
@@ -27,28 +31,27 @@ thread_local! {
 pub(super) fn is_collecting(py: Python<'_>) -> bool {
     match COLLECTION.get() {
         Collection::Idle => false,
-        Collection::Started => {
-            COLLECTION.set(Collection::InGreenlet(current_greenlet(py).ok()));
-            true
-        }
-        Collection::InGreenlet(collector) => collector == current_greenlet(py).ok(),
+        Collection::InGreenlet(None) => true,
+        Collection::InGreenlet(collector) => collector == current_greenlet(py),
     }
 }
 
-/// Returns the address of the current greenlet. Fails unless the program has imported `greenlet`.
-fn current_greenlet(py: Python<'_>) -> PyResult<usize> {
-    let module = py.import("sys")?.getattr("modules")?.get_item("greenlet")?;
-    Ok(module.call_method0("getcurrent")?.as_ptr().addr())
+/// Returns the address of the current greenlet, or `None` unless the program has imported `greenlet`.
+fn current_greenlet(py: Python<'_>) -> Option<usize> {
+    let module = MODULES.get(py)?.bind(py).get_item(intern!(py, "greenlet")).ok()??;
+    let greenlet = module.call_method0(intern!(py, "getcurrent")).ok()?;
+    Some(greenlet.as_ptr().addr())
 }
 
 /// The entry in `gc.callbacks`. It is native, because a Python function there could swallow a `KeyboardInterrupt`.
 #[pyfunction]
-fn record_phase(phase: &str, _info: &Bound<'_, PyAny>) {
-    COLLECTION.set(if phase == "start" { Collection::Started } else { Collection::Idle });
+fn record_phase(py: Python<'_>, phase: &str, _info: &Bound<'_, PyAny>) {
+    COLLECTION.set(if phase == "start" { Collection::InGreenlet(current_greenlet(py)) } else { Collection::Idle });
 }
 
 /// Subscribes to the start and the end of each collection.
 pub(super) fn install(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    MODULES.import(module.py(), "sys", "modules")?;
     let callbacks = module.py().import("gc")?.getattr("callbacks")?;
     callbacks.call_method1("append", (wrap_pyfunction!(record_phase, module)?,))?;
     Ok(())

@@ -132,10 +132,11 @@ def test_collector_releases_without_crash_or_warning(masters, monkeypatch, manag
     nothing_left([server])
 
 
-def test_other_greenlets_do_not_count_as_finalizers(masters):
-    """Under gevent, a finalizer's release lets other greenlets run in the middle of the collection."""
+@pytest.mark.parametrize("work", ["self.lease.release()", "pass"], ids=["releasing", "unrelated"])
+def test_other_greenlets_do_not_count_as_finalizers(masters, work):
+    """Under gevent, a finalizer that waits lets other greenlets run in the middle of the collection."""
     pytest.importorskip("greenlet")
-    source = """
+    source = f"""
     import gc, greenlet
     dlm = Redlock(sys.argv[1:])
     mutex = dlm.mutex("r", reentrant=True)
@@ -148,7 +149,7 @@ def test_other_greenlets_do_not_count_as_finalizers(masters):
 
     class Finalizer:
         def __del__(self):
-            self.lease.release()
+            {work}
             greenlet.greenlet(steal).switch()
 
     mutex.acquire()
