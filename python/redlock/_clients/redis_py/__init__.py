@@ -1,4 +1,4 @@
-"""Everything that depends on redis-py: parsing a connection list, and detecting patches applied by tests.
+"""Parses a connection list with redis-py, and detects the patches that tests apply to redis-py.
 
 Each item of a connection list becomes a client (:mod:`.clients`), whose :mod:`.settings` become an engine endpoint
 (:mod:`.endpoints`, with :mod:`.tls` and :mod:`.logins`). Errors on the way pass through :mod:`.redaction`.
@@ -6,8 +6,8 @@ Each item of a connection list becomes a client (:mod:`.clients`), whose :mod:`.
 redis-py is slow to import, so only :mod:`redlock._clients.servers` and the CLI import this package, and only when
 needed.
 
-Tests may put a mock in ``sys.modules["redis"]``. These modules therefore import only ``redis`` itself, which imports
-its own submodules, and use none of its attributes at import time.
+Tests may put a mock in ``sys.modules["redis"]``. These modules therefore get redis-py from :mod:`.module` on each
+use, instead of importing it.
 """
 
 from redlock._clients.redis_py import clients, endpoints, logins, patches, redaction, settings

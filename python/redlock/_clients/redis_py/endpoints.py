@@ -7,8 +7,6 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-import redis
-
 from redlock._clients.backend import ClientWithBackend
 from redlock._clients.delegation import UNCONFIGURED, Delegation
 from redlock._clients.redis_py.clients import can_create_async_client
@@ -21,6 +19,7 @@ from redlock._clients.redis_py.introspection import (
     is_unbound,
 )
 from redlock._clients.redis_py.logins import SharedProvider
+from redlock._clients.redis_py.module import imported_redis
 from redlock._clients.redis_py.redaction import call_with_redacted_errors, secrets_of
 from redlock._clients.redis_py.settings import (
     LOCAL_SETTINGS,
@@ -275,7 +274,7 @@ def _has_chosen_protocol(client: Any, connection: Connection) -> bool:
 def _chosen_timeout(name: str, connection: Connection) -> float | None:
     """Return a timeout if the caller set one. redis-py 8's default of five seconds counts as unset."""
     value: float | None = getattr(connection, name)
-    return None if value == _argument_default(redis.connection.AbstractConnection, name) else value
+    return None if value == _argument_default(imported_redis().connection.AbstractConnection, name) else value
 
 
 @functools.cache

@@ -1,13 +1,13 @@
 """Detects the parts of redis-py that a test has patched. As in redlock-py, such patches must take effect."""
 
 import operator
+import sys
 from collections.abc import Collection
 from typing import Any
 
-import redis
-
-from redlock._clients.redis_py.clients import create_client, redis_module
+from redlock._clients.redis_py.clients import create_client
 from redlock._clients.redis_py.introspection import PATCHABLE_METHODS, is_library_method
+from redlock._clients.redis_py.module import imported_redis, is_mock_module, patchable_redis
 from redlock._clients.redis_py.settings import connection_settings
 from redlock._core.types import Item, Snapshot, SnapshotEntry
 
@@ -24,15 +24,17 @@ _get_parsing_functions = operator.attrgetter(
 
 def is_pristine() -> bool:
     """Return whether redis-py's functions for parsing a URL or a dict are all unpatched."""
+    redis = imported_redis()
     if not hasattr(redis, "client"):  # a stub module
         return False
-    if redis_module().StrictRedis is not redis.client.Redis:
+    if patchable_redis().StrictRedis is not redis.client.Redis:
         return False
     return all(map(is_library_method, _get_parsing_functions(redis)))
 
 
 def create_pristine_client(item: Item) -> Any:
     """Create a real client for an item that was parsed before a test patched ``redis.StrictRedis``."""
+    redis = imported_redis()
     client_class = redis.client.Redis
     pool_class = redis.connection.ConnectionPool
     client: Any = create_client(item, client_class, lambda url: client_class(connection_pool=pool_class.from_url(url)))
@@ -42,6 +44,10 @@ def create_pristine_client(item: Item) -> Any:
 
 def method_snapshot(clients: Collection[Any]) -> Snapshot | None:
     """Return a snapshot of the patchable methods on these clients and their classes, or ``None`` if any is patched."""
+    redis = imported_redis()
+    if is_mock_module(redis):  # the manager is older than the mock, and keeps its real servers
+        return (SnapshotEntry(sys.modules, "redis", redis),)
+
     # Without clients, watch the classes that plain URLs and dicts would use.
     client_classes: set[type] = {type(each) for each in clients} or {redis.client.Redis}
     connection_classes = {connection_settings(each).connection_class for each in clients} or {

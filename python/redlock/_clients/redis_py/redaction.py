@@ -5,8 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 from urllib.parse import unquote
 
-import redis
-
+from redlock._clients.redis_py.module import imported_redis
 from redlock._clients.redis_py.settings import SUPPORTED_SETTINGS, NotNativeError, live_settings
 
 S = TypeVar("S")
@@ -39,7 +38,7 @@ def error_text(client: Any, error: Exception) -> str:
 
 def _mask_url_parts(text: str) -> str:
     """Mask all quoted text except option names, because any part of a malformed URL may be a password."""
-    option_names = redis.connection.URL_QUERY_ARGUMENT_PARSERS
+    option_names = imported_redis().connection.URL_QUERY_ARGUMENT_PARSERS
     return _QUOTED.sub(lambda quoted: quoted[0] if quoted["text"] in option_names else "***", text)
 
 

@@ -1,0 +1,22 @@
+"""Finds the redis-py module, which a test may have replaced."""
+
+import sys
+from importlib import import_module
+from typing import Any
+
+import redis
+
+
+def is_mock_module(module: object) -> bool:
+    """Return whether ``module`` was put in ``sys.modules`` by hand, instead of by an import."""
+    return getattr(module, "__spec__", None) is None
+
+
+def imported_redis() -> Any:
+    """Return the ``redis`` module. A mock is never kept, because it would grant every lock after its test has ended."""
+    return import_module("redis") if is_mock_module(redis) else redis
+
+
+def patchable_redis() -> Any:
+    """Return the replacement that a test has assigned to ``redlock.redis``, or else :func:`imported_redis`."""
+    return getattr(sys.modules.get("redlock"), "__dict__", {}).get("redis") or imported_redis()
