@@ -63,7 +63,7 @@ pub enum Heard {
     Accepted,
 }
 
-/// One master: the keys `L` and `F`, and its replies to the current attempts.
+/// One master: its lock key, its fence, and its replies to the current attempts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Master {
     lock: Option<u8>,
@@ -118,9 +118,9 @@ struct Wrong {
 pub enum Action {
     /// A client starts an attempt on all masters.
     Begin { proposal: u8 },
-    /// `ACQ` arrives.
+    /// A call of `acquire.lua` arrives.
     Acquire { attempt: u8, master: usize, heard: bool },
-    /// `BUMP` arrives.
+    /// A call of `bump.lua` arrives.
     Bump { attempt: u8, master: usize, heard: bool },
     /// The client decides based on the replies so far.
     Decide { attempt: u8 },
@@ -180,7 +180,7 @@ impl State {
 }
 
 impl Protocol {
-    /// `ACQ`.
+    /// Models `acquire.lua`.
     fn acquire(&self, state: &mut State, attempt: u8, master: usize) -> Heard {
         let proposal = state.attempt(attempt).proposal;
         let Master { lock, fence, .. } = &mut state.masters[master];
@@ -195,7 +195,7 @@ impl Protocol {
         self.propose(proposal, fence)
     }
 
-    /// `BUMP`.
+    /// Models `bump.lua`.
     fn bump(&self, state: &mut State, attempt: u8, master: usize) -> Heard {
         let bump = state.attempt(attempt).bump;
         let Master { lock, fence, .. } = &mut state.masters[master];
