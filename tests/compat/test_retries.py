@@ -144,6 +144,20 @@ def test_retrying_call_counts_as_waiting(interface, masters):
     assert dlm.stats().waiting == 0
 
 
+@pytest.mark.slow
+def test_enough_attempts_outlast_restart(interface, masters):
+    """These are the settings that the migration guide recommends."""
+    (server,) = masters(1)
+    dlm = interface.redlock([{"host": server.host, "port": server.port}], retry_count=51, retry_delay=0.2)
+    warm(dlm, [server])
+    server.kill()
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(dlm.lock, "r", TTL)
+        time.sleep(2)
+        server.start()
+    assert call.result().key == server.get("r")
+
+
 @pytest.mark.parametrize("attempts", [1, 3])
 def test_each_outage_logs_one_error(interface, masters, caplog, attempts):
     (server,) = masters(1)
