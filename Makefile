@@ -69,7 +69,7 @@ fmt: .venv/.check ## format all sources
 	$(BIN)/ruff format
 	$(BIN)/ruff check --fix-only --exit-zero --quiet
 
-bench: release .venv/.check $(PEERS) ## benchmark against other libraries; ONLY=free, scale, outage, contention, rollout or load selects one scenario
+bench: release .venv/.check $(PEERS) ## benchmark against other libraries; ONLY=name selects one scenario of benches/README.md
 	@PYTHONPATH=tests $(BIN)/python -m benches $(ONLY)
 
 bench-docs: .venvs/plots/.installed # update the tables and the plot in the docs from the last full `make bench`

@@ -82,6 +82,7 @@ def main() -> None:
     latencies = tables["free"] + tables["outage"]
     contention = [row for row in tables["contention"] if "redis-py" in row.cells]
     insert("README.md", "lock", summary([row for row in latencies if "redlock-py" in row.cells], min))
+    insert("README.md", "success", summary(tables["simultaneous"] + tables["rollout"], max))
     insert("README.md", "contention", summary(contention, max))
 
 

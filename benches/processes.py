@@ -71,10 +71,12 @@ class Deployment(NamedTuple):
 
 
 @contextlib.contextmanager
-def deploy(libraries: list[Library], servers: int, round_trip: float, query: str = "") -> Iterator[Deployment]:
+def deploy(
+    libraries: list[Library], servers: int, round_trip: float, query: str = "", *, in_zones: bool = False
+) -> Iterator[Deployment]:
     """Start new servers, and one worker for each item of ``libraries``, at a distance of ``round_trip`` seconds.
 
-    ``query`` is appended to each Redis URL.
+    ``query`` is appended to each Redis URL. With ``in_zones``, the server with the same index is local to each worker.
     """
     with contextlib.ExitStack() as stack:
 
@@ -95,7 +97,10 @@ def deploy(libraries: list[Library], servers: int, round_trip: float, query: str
         if round_trip:
             ports = [start(sys.executable, "delay.py", port, round_trip / 2).receive() for port in ports]
         workers = []
-        for library in libraries:
+        for index, library in enumerate(libraries):
+            own_ports = list(ports)
+            if in_zones:
+                own_ports[index] = started[index].port
             python = HERE.parent / library.environment / "bin/python"
-            workers.append(start(python, "worker.py", library.adapter, *map(url.format, ports)))
+            workers.append(start(python, "worker.py", library.adapter, *map(url.format, own_ports)))
         yield Deployment(workers, started)

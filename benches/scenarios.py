@@ -30,6 +30,9 @@ WINDOW = 4.0  # seconds in which acquisitions are counted
 ROLLOUT_WINDOW = 30.0  # seconds; a failed call takes 0.6, so a shorter window would have too few
 ROLLOUT_HOLD = 0.02  # seconds for which each process holds the lock
 ROLLOUT_GAP = 0.03  # seconds between the calls of a process
+ZONE_ROUND_TRIP = 0.002  # seconds between two zones
+RACES, RACE_INTERVAL = 100, 0.1  # how often, and how many seconds apart, the zones race for a lock
+BURSTS, BURST_THREADS = 50, 8
 RATES = 50, 100, 200, 400  # requests/s; a lock can serve at most one per round trip
 TIMEOUT = 1  # seconds for which each of these requests waits
 
@@ -124,6 +127,35 @@ def contention() -> Iterator[Row]:
             yield Row(f"{who}, {block}", cells)
 
 
+def simultaneous() -> Iterator[Row]:
+    """Measure what happens when `lock()` calls for a free lock start at the same moment."""
+    for servers, down, where in (
+        (2, 0, "2 zones"),
+        (3, 0, "3 zones"),
+        (5, 0, "5 zones"),
+        (3, 1, "1 of 3 servers killed"),
+    ):
+        cells = {library.name: _race(library, servers, down) for library in (*LOCKS, REDLOCK_PY)}
+        yield Row(f"Races with a winner, {where}", cells)
+
+    cells = {}
+    for library in LOCKS[0], REDLOCK_PY:
+        with deploy([library], 1, 0) as ((worker,), _):
+            cells[library.name] = _share(worker.ask("burst", BURST_THREADS, BURSTS), BURST_THREADS * BURSTS)
+    yield Row(f"Successful calls in bursts of {BURST_THREADS} threads", cells)
+
+
+def _race(library: Library, servers: int, down: int) -> Cell:
+    """Return the share of races with exactly one winner. Each zone has one server and one caller."""
+    with deploy([library] * servers, servers, ZONE_ROUND_TRIP, in_zones=True) as deployment:
+        for server in deployment.servers[:down]:
+            server.kill()
+        deployment.ask_all("race", [])  # imports the library
+        begin = time.perf_counter() + WARM_UP
+        wins = deployment.ask_all("race", [begin + number * RACE_INTERVAL for number in range(RACES)])
+    return _share(sum(sum(race) == 1 for race in zip(*wins, strict=True)), RACES)
+
+
 def rollout() -> Iterator[Row]:
     """Measure how many `lock()` calls succeed on a busy lock, while a rolling deploy replaces redlock-py."""
     processes = 6
@@ -140,8 +172,11 @@ def rollout() -> Iterator[Row]:
 
 def _success_rate(calls: list[Call]) -> Cell:
     """Return the share of the calls that acquired the lock."""
-    share = sum(call.held is not None for call in calls) / len(calls)
-    return Cell(share, f"{share:.0%}")
+    return _share(sum(call.held is not None for call in calls), len(calls))
+
+
+def _share(count: int, total: int) -> Cell:
+    return Cell(count / total, f"{count / total:.0%}")
 
 
 def load() -> Iterator[Row]:
@@ -173,4 +208,4 @@ def _rate(calls: list[Call], begin: float) -> Cell:
     return Cell(rate, f"{rate:.0f}/s")
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in (free, scale, outage, contention, rollout, load)}
+SCENARIOS = {scenario.__name__: scenario for scenario in (free, scale, outage, contention, simultaneous, rollout, load)}

@@ -14,6 +14,7 @@ import json
 import logging
 import random
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -138,6 +139,7 @@ class Worker:
 
     def __init__(self, adapter: str, urls: list[str]) -> None:
         self._prepare = partial(ADAPTERS[adapter], urls)
+        self._urls = urls
         self._held: list[Any] = []
         self._is_async = adapter.startswith("async")
         self._callers: list[Block] = []
@@ -163,6 +165,36 @@ class Worker:
     async def offer(self, times: list[float]) -> list[list[Call]]:
         """Have an idle caller ask at each of these times, whether or not the earlier ones were served."""
         return await self._run(iter(times), lambda: 0)
+
+    async def race(self, times: list[float]) -> list[bool]:
+        """Make one `lock()` attempt on a new name at each of these times. Return which attempts got their lock."""
+        redlock = import_module("redlock")
+        dlm = (redlock.AsyncRedlock if self._is_async else redlock.Redlock)(self._urls, 1, 0.01)
+        wins = []
+        for due in times:
+            sleep(max(0, due - perf_counter()))  # noqa: ASYNC251 - the loop's timers are too coarse
+            try:
+                result = dlm.lock(f"race:{due}", TTL * 1000)
+                wins.append(bool(await result if self._is_async else result))
+            except redlock.MultipleRedlockException:
+                wins.append(False)
+        return wins
+
+    def burst(self, threads: int, bursts: int) -> int:
+        """Let all threads call `lock()` together to increment a counter, repeatedly. Return how many succeeded."""
+        dlm = import_module("redlock").Redlock(self._urls)
+        client = _connect(self._urls[0])
+        barrier = threading.Barrier(threads)
+
+        def increment(_: int) -> None:
+            barrier.wait()
+            if held := dlm.lock("burst", TTL * 1000):
+                client.set("counter", int(client.get("counter") or 0) + 1)
+                dlm.unlock(held)
+
+        with ThreadPoolExecutor(threads) as pool:
+            list(pool.map(increment, range(threads * bursts)))
+        return int(client.get("counter"))
 
     async def hold(self, count: int) -> None:
         """Acquire ``count`` other mutexes of this library, and keep them."""
