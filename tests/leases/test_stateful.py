@@ -425,7 +425,7 @@ class PoolCallers(Callers):
         self.callers = [PoolCaller(rotation) for _ in range(3)]
 
     @rule(caller=CLIENTS, how=st.just("call"))
-    def take(self, caller, how):  # noqa: ARG002
+    def take(self, caller, how):
         """Always call `acquire`, because a block stays in one thread."""
         super().take(caller, "call")
 
