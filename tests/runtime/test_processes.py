@@ -243,8 +243,13 @@ def test_mutual_exclusion_across_forks(masters):
 
 
 @pytest.mark.timing
-def test_release_is_sent_before_immediate_exit(masters, through):
-    """The driver acquired the lock because the caller had to wait. So the driver must also send the release in time."""
+@pytest.mark.parametrize(
+    "work, sign_of_wait",
+    [("dlm.unlock(dlm.lock('r', 20000))", b"$1\r\nr\r\n"), ("take(dlm).release()", b"rlqueue")],
+    ids=["lock", "mutex"],
+)
+def test_release_is_sent_before_immediate_exit(masters, through, work, sign_of_wait):
+    """If a mutex has to wait, the driver acquires the lock. The driver must then also send the release in time."""
     servers = masters(3)
     proxies = [through(server) for server in servers]
     holder = manager(servers)
@@ -253,13 +258,12 @@ def test_release_is_sent_before_immediate_exit(masters, through):
     dlm = Redlock(sys.argv[1:], 100_000, 0.2)
     dlm.unlock(dlm.lock("warm", 20000))
     {ANNOUNCE_WAIT}
-    lock = dlm.lock("r", 20000)
-    dlm.unlock(lock)
+    {work}
     os._exit(0)
     """
     with Program(source, *urls(proxies)) as program:
         assert program.hear() == "waiting"
-        wait_until(lambda: any(b"NX" in link.sent for link in proxies[2].links[1:]), what="an attempt by the driver")
+        wait_until(lambda: any(sign_of_wait in link.sent for link in proxies[2].links), what="a command by the waiter")
         proxies[2].delay = 0.5
         holder.unlock(lock)
         assert program.finish() == (0, "", "")
