@@ -19,6 +19,7 @@ use crate::engine::{Session, SessionContext};
 use crate::os::{self, Pid, getpid};
 use crate::runtime::{HostWaker, Readiness, Source};
 use crate::sync::{self, thread};
+use crate::timing::MIN_POLL_DELAY;
 
 /// The maximum duration of one wait.
 ///
@@ -43,6 +44,34 @@ pub enum Completion<T, E> {
     /// The operation has no result. Either the process forked during the wait and this is the child, so the operation
     /// continues only in the parent, or the wait was interrupted and the driver running the operation panicked.
     Abandoned(E),
+}
+
+/// How a caller that waits for the driver learns of the result.
+#[derive(Debug, Clone, Copy)]
+pub enum WakeBy {
+    /// The driver calls the thread's [`host_waker`].
+    Thread,
+    /// The driver writes to a socket pair, which a greenlet can wait for.
+    Descriptor,
+    /// The caller checks periodically. This needs no descriptor, but adds a millisecond or an eighth to the wait.
+    Polling,
+}
+
+impl WakeBy {
+    /// Prepares a session without masters for the wait.
+    pub fn install(self, session: &Session) {
+        match self {
+            Self::Thread => session.handle().enable_remote_wake(host_waker()),
+            Self::Descriptor => session.handle().enable_remote_wake(None),
+            Self::Polling => session.spawn(|context| async move {
+                let handle = context.handle();
+                let start = handle.now();
+                loop {
+                    handle.sleep(MIN_POLL_DELAY.max(handle.now().since(start) / 8)).await;
+                }
+            }),
+        }
+    }
 }
 
 /// Runs `operation` to completion. `session` must already be drained, and `pid` is the ID of the calling process.

@@ -7,11 +7,11 @@
 //! Only the main thread and greenlets wait on a dedicated descriptor. Signals must be able to interrupt the main
 //! thread, and gevent and eventlet switch greenlets inside their `select` modules.
 //!
-//! Every blocking entry point takes the same three callbacks:
+//! Every blocking entry point takes the same three arguments:
 //!
 //! - `operation` creates the future to run. It is `Clone`, because a lane that turns out to be unavailable consumes it.
 //! - `wait` blocks the calling thread, as described in [`blocking::run`].
-//! - `host_waker` returns the function that the driver calls to interrupt `wait`, or `None` to use a descriptor.
+//! - `wake_by` is how the caller learns that the driver has a result.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,11 +22,11 @@ use tokio::sync::oneshot;
 
 use crate::engine::SessionContext;
 use crate::engine::request::Cancel;
-use crate::host::blocking::{self, Completion};
+use crate::host::blocking::{self, Completion, WakeBy};
 use crate::host::driver::{self, Driver};
 use crate::host::pool::ProcessPool;
 use crate::lock_state::LockState;
-use crate::runtime::{HostWaker, Source};
+use crate::runtime::Source;
 
 /// How many times an operation is submitted to the driver. A panic in the driver aborts all of its operations,
 /// including unrelated ones. If hundreds of them fell back to their own threads, the process could run out of
@@ -37,7 +37,7 @@ impl ProcessPool {
     /// Runs a lock-waiting `operation` on the driver thread, or on the calling thread if the driver is unavailable.
     pub fn wait_for_lock<T, E, F>(
         self: &Arc<Self>,
-        host_waker: fn() -> Option<HostWaker>,
+        wake_by: WakeBy,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<T, E>
@@ -45,7 +45,7 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        if let Some(completion) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait) {
+        if let Some(completion) = self.run_on_driver(driver::current(), wake_by, operation.clone(), &mut wait) {
             return completion;
         }
         self.run_ignoring_limits(None, Duration::ZERO, operation, wait)
@@ -59,7 +59,7 @@ impl ProcessPool {
         self: &Arc<Self>,
         lock_state: &LockState,
         session_wait: Duration,
-        host_waker: fn() -> Option<HostWaker>,
+        wake_by: WakeBy,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<T, E>
@@ -68,11 +68,11 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         if self.contention.has_waiters(&lock_state.resources)
-            && let Some(completion) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait)
+            && let Some(completion) = self.run_on_driver(driver::current(), wake_by, operation.clone(), &mut wait)
         {
             return completion;
         }
-        self.run_operation(Some(&lock_state.key), session_wait, host_waker, operation, wait)
+        self.run_operation(Some(&lock_state.key), session_wait, wake_by, operation, wait)
     }
 
     /// Runs an operation that does not wait for a lock, such as one attempt to acquire it.
@@ -86,7 +86,7 @@ impl ProcessPool {
         self: &Arc<Self>,
         key: Option<&[u8]>,
         session_wait: Duration,
-        host_waker: fn() -> Option<HostWaker>,
+        wake_by: WakeBy,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Completion<T, E>
@@ -97,7 +97,7 @@ impl ProcessPool {
         if let Some(completion) = self.run_within_limits(key, session_wait, operation.clone(), &mut wait) {
             return completion;
         }
-        if let Some(completion) = self.run_on_driver(driver::current(), host_waker, operation.clone(), &mut wait) {
+        if let Some(completion) = self.run_on_driver(driver::current(), wake_by, operation.clone(), &mut wait) {
             return completion;
         }
         self.run_ignoring_limits(key, session_wait, operation, wait)
@@ -139,7 +139,7 @@ impl ProcessPool {
     pub(super) fn run_on_driver<T, E, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
-        host_waker: fn() -> Option<HostWaker>,
+        wake_by: WakeBy,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
         mut wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Option<Completion<T, E>>
@@ -148,7 +148,7 @@ impl ProcessPool {
         F: Future<Output = T> + Send + 'static,
     {
         for operation in std::iter::repeat_n(operation, MAX_SUBMISSIONS) {
-            if let Some(completion) = self.run_on_driver_once(driver, host_waker, operation, &mut wait) {
+            if let Some(completion) = self.run_on_driver_once(driver, wake_by, operation, &mut wait) {
                 return Some(completion);
             }
         }
@@ -159,7 +159,7 @@ impl ProcessPool {
     fn run_on_driver_once<T, E, F>(
         self: &Arc<Self>,
         driver: &Arc<Driver>,
-        host_waker: fn() -> Option<HostWaker>,
+        wake_by: WakeBy,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Send + 'static,
         wait: impl FnMut(&[Arc<Source>], Duration) -> Result<(), E>,
     ) -> Option<Completion<T, E>>
@@ -169,7 +169,7 @@ impl ProcessPool {
     {
         let submitted = self.submit(driver, operation)?;
         let mut wake_session = self.wake_session();
-        wake_session.handle().enable_remote_wake(host_waker());
+        wake_by.install(&wake_session);
 
         let await_result = |_, cancel| submitted.result(cancel);
         match blocking::run(&mut wake_session, self.pid, await_result, wait) {
@@ -213,8 +213,7 @@ mod tests {
             assert!(runs.fetch_add(1, Ordering::SeqCst) > 0, "deliberate panic");
         };
         let wait = |sources: &[Arc<Source>], timeout| blocking::poll(sources, timeout).map(drop);
-        let completion =
-            Pool::default().current().run_on_driver(&Arc::default(), blocking::host_waker, operation, wait);
+        let completion = Pool::default().current().run_on_driver(&Arc::default(), WakeBy::Thread, operation, wait);
         assert!(matches!(completion, Some(Completion::Finished(()))));
     }
 }

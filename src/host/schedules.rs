@@ -65,7 +65,7 @@ fn wait(sources: &[Arc<Source>], timeout: Duration) -> Result<(), rustix::io::Er
 /// Runs an operation on the driver while the calling thread is parked.
 fn call(driver: &Arc<Driver>, pool: &Arc<ProcessPool>, number: u32) {
     let operation = move |_: SessionContext, _: Cancel| async move { number };
-    let completion = pool.run_on_driver(driver, host_waker, operation, wait);
+    let completion = pool.run_on_driver(driver, blocking::WakeBy::Thread, operation, wait);
     assert!(matches!(completion, Some(Completion::Finished(result)) if result == number));
 }
 

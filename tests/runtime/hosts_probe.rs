@@ -77,9 +77,9 @@ impl Client {
         let (pool, waits) = (self.pool.current(), timeout.is_some());
         let work = |masters: SessionContext, cancel| async move { acquire(&masters, &request, cancel).await };
         finished(if waits {
-            pool.wait_for_lock(blocking::host_waker, work, wait)
+            pool.wait_for_lock(blocking::WakeBy::Thread, work, wait)
         } else {
-            pool.run_operation(None, Duration::ZERO, blocking::host_waker, work, wait)
+            pool.run_operation(None, Duration::ZERO, blocking::WakeBy::Thread, work, wait)
         })
     }
 

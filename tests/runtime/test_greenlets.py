@@ -49,6 +49,10 @@ urls = sys.argv[1:]
 dlm = Redlock(urls, 1000, 0.02)
 """
 
+also_with_custom_values = pytest.mark.parametrize(
+    "setup", ["", "dlm.get_unique_id = lambda: os.urandom(8)"], ids=["plain", "custom values"]
+)
+
 
 @pytest.fixture(params=["gevent", pytest.param("eventlet", marks=pytest.mark.slow)])
 def program(request):
@@ -67,7 +71,7 @@ def program(request):
 
 
 @pytest.mark.linux("counts descriptors in /proc")
-@pytest.mark.parametrize("setup", ["", "dlm.get_unique_id = lambda: os.urandom(8)"], ids=["plain", "custom values"])
+@also_with_custom_values
 def test_sleeping_between_attempts_needs_no_descriptor(program, masters, setup):
     (server,) = masters(1)
     occupy([server], ttl=300_000)
@@ -83,6 +87,23 @@ for waiters in range(1, 21):
 say(descriptors[-1] - descriptors[0])
 """
     assert program(source, [patient(server)]) == ["0"]
+
+
+@also_with_custom_values
+def test_burst_of_lock_calls_leaves_descriptors_for_requests(program, masters, setup):
+    (server,) = masters(1)
+    occupy([server], ttl=300_000)
+    source = f"""
+import resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+dlm = Redlock(urls, 2, 0.02)
+{setup}
+def request():
+    with open(os.devnull):
+        assert dlm.lock("r", 20_000) is False
+join(*[spawn(request) for _ in range(400)])
+"""
+    program(source, [server])
 
 
 def test_waiting_for_lock_yields(program, masters, timed):
