@@ -87,6 +87,8 @@ pub struct Call {
     /// Set by each failed attempt of `lock()`, unless all masters are delegated. The delegate then gets the exact retry
     /// delay, because a patched `time.sleep` or a virtual clock may skip it.
     pub(super) retry_at: Option<Instant>,
+    /// Set once a retry of `lock()` has timed out on a connection that is still opening. Never cleared.
+    pub(super) is_stuck_connecting: bool,
     /// Each master's vote in the most recent failed round. `None` until a round has failed.
     pub(super) votes: Option<Vec<Vote>>,
     /// The highest fencing token that any master has reported.
@@ -110,6 +112,7 @@ impl Call {
             start: masters.handle().now(),
             failed_attempts: 0,
             retry_at: None,
+            is_stuck_connecting: false,
             votes: None,
             highest_token: 0,
             has_reconnected: false,

@@ -19,7 +19,7 @@ use crate::engine::request::{Cancel, Request};
 use crate::engine::{Masters, give_up};
 use crate::timing::MIN_RETRY_DELAY;
 
-/// The first two attempts may each have to connect, so only a later one shows that the TTL is too short.
+/// Opening a connection can span two attempts, so only a later one shows that the TTL is too short.
 const ATTEMPTS_BEFORE_WARNING: u64 = 3;
 
 impl Call {
@@ -33,6 +33,15 @@ impl Call {
     #[must_use]
     pub const fn retry_at(&self) -> Option<Instant> {
         self.retry_at
+    }
+
+    /// Returns whether a thread should run the remaining attempts on the driver, which has its own connections.
+    ///
+    /// A connect timeout does not run while a thread's session is parked. With a short TTL, one lost handshake would
+    /// therefore fail dozens of calls.
+    #[must_use]
+    pub const fn is_stuck_connecting(&self) -> bool {
+        self.is_stuck_connecting
     }
 
     /// Makes one of `lock()`'s attempts, and starts the retry delay if the attempt fails.
@@ -54,6 +63,9 @@ impl Call {
             give_up::warn_of_unusable_ttl(masters, request);
         }
 
+        if self.is_retrying() && !self.is_contended(request) && masters.iter().any(|master| master.is_connecting()) {
+            self.is_stuck_connecting = true;
+        }
         self.failed_attempts += 1;
         self.retry_at = if masters.are_all_delegated() { None } else { Some(choose_retry_time(masters, request)) };
         AttemptResult::MayRetry

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import time
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
@@ -12,6 +14,8 @@ import pytest
 from redlock import AsyncRedlock, Redlock
 from support.locks import TTL, occupy, patient
 from support.programs import Program, run
+from support.proxy import Mode
+from support.servers import wait_until
 
 
 @pytest.fixture
@@ -30,6 +34,22 @@ def test_retries_use_one_connection_and_no_thread(server, through):
     """
     assert run(source, patient(proxy).url) == "False 1\n"
     assert (proxy.sets, len(proxy.links)) == (5, 1)
+
+
+@pytest.mark.parametrize("has_custom_values", [False, True])
+@pytest.mark.timing
+def test_retries_get_past_lost_handshake(server, through, has_custom_values):
+    proxy = through(server)
+    proxy.mode = Mode.SWALLOW
+    dlm = Redlock([f"{proxy.url}?socket_connect_timeout=600"], 20, 0.2)
+    if has_custom_values:
+        dlm.get_unique_id = lambda: os.urandom(8)
+    with ThreadPoolExecutor() as pool:
+        call = pool.submit(dlm.lock, "free", 1000)
+        wait_until(lambda: proxy.sent)
+        proxy.forget()
+        proxy.mode = Mode.PASS
+    assert call.result()
 
 
 def test_no_attempt_starts_during_signal_handler(server):
