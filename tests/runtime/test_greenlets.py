@@ -90,9 +90,10 @@ say(descriptors[-1] - descriptors[0])
 
 
 @also_with_custom_values
-def test_burst_of_lock_calls_leaves_descriptors_for_requests(program, masters, setup):
-    (server,) = masters(1)
-    occupy([server], ttl=300_000)
+@pytest.mark.parametrize("count", [1, pytest.param(5, marks=pytest.mark.slow)])
+def test_burst_of_lock_calls_leaves_descriptors_for_requests(program, masters, setup, count):
+    servers = masters(count)
+    occupy(servers, ttl=300_000)
     source = f"""
 import resource
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
@@ -103,7 +104,7 @@ def request():
         assert dlm.lock("r", 20_000) is False
 join(*[spawn(request) for _ in range(400)])
 """
-    program(source, [server])
+    program(source, servers)
 
 
 def test_waiting_for_lock_yields(program, masters, timed):
