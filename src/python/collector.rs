@@ -18,6 +18,8 @@ static MODULES: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
 #[derive(Clone, Copy)]
 enum Collection {
     Idle,
+    /// The collector's greenlet is not known yet. The first caller of this library is taken for a finalizer.
+    Started,
     /// Finalizers run in the greenlet with this address, if any. Other greenlets run whenever a finalizer yields.
     InGreenlet(Option<usize>),
 }
@@ -31,6 +33,10 @@ thread_local! {
 pub(super) fn is_collecting(py: Python<'_>) -> bool {
     match COLLECTION.get() {
         Collection::Idle => false,
+        Collection::Started => {
+            COLLECTION.set(Collection::InGreenlet(current_greenlet(py)));
+            true
+        }
         Collection::InGreenlet(None) => true,
         Collection::InGreenlet(collector) => collector == current_greenlet(py),
     }
@@ -46,7 +52,22 @@ fn current_greenlet(py: Python<'_>) -> Option<usize> {
 /// The entry in `gc.callbacks`. It is native, because a Python function there could swallow a `KeyboardInterrupt`.
 #[pyfunction]
 fn record_phase(py: Python<'_>, phase: &str, _info: &Bound<'_, PyAny>) {
-    COLLECTION.set(if phase == "start" { Collection::InGreenlet(current_greenlet(py)) } else { Collection::Idle });
+    if phase != "start" {
+        return COLLECTION.set(Collection::Idle);
+    }
+    COLLECTION.set(Collection::Started);
+    if should_look_up_greenlet(py) {
+        COLLECTION.set(Collection::InGreenlet(current_greenlet(py)));
+    }
+}
+
+/// Returns whether to identify the collector's greenlet before any finalizer can yield.
+///
+/// `greenlet.getcurrent()` also finalizes the greenlets that other threads have dropped. Before Python 3.12, that can
+/// cause the crash described above if greenlets share a context, which those of gevent and eventlet don't.
+fn should_look_up_greenlet(py: Python<'_>) -> bool {
+    let is_imported = |name| MODULES.get(py).is_some_and(|modules| modules.bind(py).contains(name).unwrap_or(false));
+    py.version_info() >= (3, 12) || is_imported(intern!(py, "gevent")) || is_imported(intern!(py, "eventlet"))
 }
 
 /// Subscribes to the start and the end of each collection.

@@ -132,12 +132,16 @@ def test_collector_releases_without_crash_or_warning(masters, monkeypatch, manag
     nothing_left([server])
 
 
-@pytest.mark.parametrize("work", ["self.lease.release()", "pass"], ids=["releasing", "unrelated"])
-def test_other_greenlets_do_not_count_as_finalizers(masters, work):
+@pytest.mark.parametrize(
+    "modules, work",
+    [("greenlet", "self.lease.release()"), ("gevent, greenlet", "pass")],
+    ids=["releasing", "unrelated"],
+)
+def test_other_greenlets_do_not_count_as_finalizers(masters, modules, work):
     """Under gevent, a finalizer that waits lets other greenlets run in the middle of the collection."""
-    pytest.importorskip("greenlet")
+    pytest.importorskip("gevent")
     source = f"""
-    import gc, greenlet
+    import gc, {modules}
     dlm = Redlock(sys.argv[1:])
     mutex = dlm.mutex("r", reentrant=True)
 
