@@ -42,3 +42,17 @@ def test_mocked_redis_module_affects_only_managers_created_with_it(masters):
     """
     run(source, server.url, prelude=PRELUDE)
     assert server.keys() == {b"during", b"after", b"options", b"plain", b"asyncio"}
+
+
+def test_mock_with_spec_is_not_kept(masters):
+    (server,) = masters(1)
+    source = """
+    import redis
+    from redlock import Redlock
+    sys.modules["redis"] = mock.MagicMock(spec=redis)
+    Redlock([url])
+    sys.modules["redis"] = redis
+    assert Redlock([url]).lock("r", 60_000)
+    """
+    run(source, server.url, prelude=PRELUDE)
+    assert server.keys() == {b"r"}

@@ -2,6 +2,7 @@
 
 import sys
 from importlib import import_module
+from types import ModuleType
 from typing import Any
 
 import redis
@@ -9,7 +10,8 @@ import redis
 
 def is_mock_module(module: object) -> bool:
     """Return whether ``module`` was put in ``sys.modules`` by hand, instead of by an import."""
-    return getattr(module, "__spec__", None) is None
+    # A mock with a spec passes `isinstance`.
+    return not issubclass(type(module), ModuleType) or getattr(module, "__spec__", None) is None
 
 
 def imported_redis() -> Any:
