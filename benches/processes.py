@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from support.loop import free_port
+from support.background import free_port
 from support.postgres import Postgres
 from support.servers import Server, ServerKind
 

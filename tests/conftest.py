@@ -15,13 +15,13 @@ from _pytest.faulthandler import fault_handler_stderr_fd_key
 from redlock._clients.servers import warn_once
 from redlock._core.registry import Registry
 from redlock._redlock import close_unused, finish
+from support.background import BACKGROUND_LOOP
 from support.interface import Interface
-from support.loop import RIG
 from support.loops import KINDS as LOOPS
 from support.proxy import Proxy
 from support.scripted import Script, Scripted
 from support.servers import Server, ServerKind, ServerPool, binaries
-from support.tls import Authority, TlsFront
+from support.tls import Authority, TlsProxy
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -55,8 +55,8 @@ def pytest_exception_interact(node: pytest.Item | pytest.Collector) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run a test marked ``every_kind`` once per kind of server."""
-    if metafunc.definition.get_closest_marker("every_kind"):
+    """Run a test marked ``all_server_kinds`` once per kind of server."""
+    if metafunc.definition.get_closest_marker("all_server_kinds"):
         metafunc.parametrize("kind", list(ServerKind), ids=lambda kind: kind.label, indirect=True)
 
 
@@ -70,7 +70,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if item.get_closest_marker("timing") and os.environ.get("REPEAT_TIMING"):
             item.add_marker(pytest.mark.flaky(reruns=1, reruns_delay=2, rerun_except="from pytest-timeout"))
         params = item.callspec.params if hasattr(item, "callspec") else {}
-        is_other_kind = item.get_closest_marker("every_kind") and params["kind"] is not next(iter(binaries()))
+        is_other_kind = item.get_closest_marker("all_server_kinds") and params["kind"] is not next(iter(binaries()))
         if is_other_kind or "uvloop" in item.name or "rloop" in item.name:
             item.add_marker("slow")
 
@@ -100,17 +100,17 @@ class Spawn(Protocol):
         """Start a server for this test only, with additional arguments."""
 
 
-class Through(Protocol):
-    """The `through` fixture."""
+class MakeProxy(Protocol):
+    """The `make_proxy` fixture."""
 
-    def __call__(self, server: Server | TlsFront) -> Proxy:
+    def __call__(self, server: Server | TlsProxy) -> Proxy:
         """A proxy in front of a server."""
 
 
-class Fronts(Protocol):
-    """The `fronts` fixture."""
+class MakeTlsProxy(Protocol):
+    """The `make_tls_proxy` fixture."""
 
-    def __call__(self, server: Server, certificate: Path, client_ca: Path | None = ..., host: str = ...) -> TlsFront:
+    def __call__(self, server: Server, certificate: Path, client_ca: Path | None = ..., host: str = ...) -> TlsProxy:
         """TLS in front of a server."""
 
 
@@ -123,7 +123,7 @@ class ScriptedFactory(Protocol):
 
 @pytest.fixture
 def kind(request: pytest.FixtureRequest) -> ServerKind:
-    """The kind of server for this test: all three in turn if the test is marked ``every_kind``."""
+    """The kind of server for this test: all three in turn if the test is marked ``all_server_kinds``."""
     chosen = getattr(request, "param", next(iter(binaries())))
     assert isinstance(chosen, ServerKind)
     return chosen
@@ -136,9 +136,9 @@ def timed(request: pytest.FixtureRequest) -> bool:
 
 
 @pytest.fixture(scope="session")
-def _rig() -> Iterator[None]:
+def _background_loop() -> Iterator[None]:
     yield
-    RIG.stop()
+    BACKGROUND_LOOP.stop()
 
 
 @pytest.fixture(scope="session")
@@ -197,11 +197,11 @@ def spawn(kind: ServerKind) -> Iterator[Spawn]:
 
 
 @pytest.fixture
-def through(_rig: None) -> Iterator[Through]:
+def make_proxy(_background_loop: None) -> Iterator[MakeProxy]:
     """Puts a proxy in front of a server."""
     proxies: list[Proxy] = []
 
-    def put(server: Server | TlsFront) -> Proxy:
+    def put(server: Server | TlsProxy) -> Proxy:
         proxies.append(Proxy(server))
         return proxies[-1]
 
@@ -211,7 +211,7 @@ def through(_rig: None) -> Iterator[Through]:
 
 
 @pytest.fixture
-def scripted(_rig: None) -> Iterator[ScriptedFactory]:
+def scripted(_background_loop: None) -> Iterator[ScriptedFactory]:
     """Starts scripted servers."""
     servers: list[Scripted] = []
 
@@ -225,12 +225,12 @@ def scripted(_rig: None) -> Iterator[ScriptedFactory]:
 
 
 @pytest.fixture
-def fronts(_rig: None) -> Iterator[Fronts]:
+def make_tls_proxy(_background_loop: None) -> Iterator[MakeTlsProxy]:
     """Puts TLS in front of servers."""
-    started: list[TlsFront] = []
+    started: list[TlsProxy] = []
 
-    def put(server: Server, certificate: Path, client_ca: Path | None = None, host: str = "127.0.0.1") -> TlsFront:
-        started.append(TlsFront(server, certificate, client_ca, host))
+    def put(server: Server, certificate: Path, client_ca: Path | None = None, host: str = "127.0.0.1") -> TlsProxy:
+        started.append(TlsProxy(server, certificate, client_ca, host))
         return started[-1]
 
     yield put

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 import redis
 
 from support.servers import ServerKind, wait_until
-from support.topology import SERVICE, Watched
+from support.topology import SERVICE, SentinelGroup
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -93,19 +93,19 @@ def eventually(condition: Callable[[], object]) -> None:
     wait_until(holds, 120)
 
 
-def is_calm(group: Watched) -> bool:
+def is_calm(group: SentinelGroup) -> bool:
     """Whether the sentinels agree on a healthy master, and its replica follows it."""
     follows = group.replica.admin.info("replication").get("master_link_status") == "up"
     return follows and all(each.sees_all() and group.named_by(each) is group.master for each in group.sentinels)
 
 
-def planned(group: Watched) -> None:
+def planned(group: SentinelGroup) -> None:
     """`SENTINEL FAILOVER`. The old master accepts writes until the sentinels demote it."""
     new = group.replica
     eventually(lambda: group.master is new or not group.sentinels[0].ask("FAILOVER", SERVICE))
 
 
-def killed(group: Watched) -> None:
+def killed(group: SentinelGroup) -> None:
     """The master is killed. It returns as an empty replica when the other server has taken over."""
     old, new = group.master, group.replica
     old.kill()
@@ -114,7 +114,7 @@ def killed(group: Watched) -> None:
     eventually(lambda: old.admin.replicaof(new.host, str(new.port)))
 
 
-def cut(group: Watched) -> None:
+def cut(group: SentinelGroup) -> None:
     """The replica cannot authenticate with the master for two seconds, and then the master is killed."""
     replica = group.replica.admin
     replica.config_set("masterauth", "wrong")
@@ -138,7 +138,7 @@ def measure(holds: list[Interval], start: float, end: float) -> tuple[int, float
 
 
 @contextlib.contextmanager
-def contending(name: str, group: Watched) -> Iterator[list[Interval]]:
+def contending(name: str, group: SentinelGroup) -> Iterator[list[Interval]]:
     """Run the processes of one contender. On exit, the list has the intervals in which they held the lock."""
     python = REDLOCK_PY if name == "redlock-py" else sys.executable
     arguments = [str(TTL), group.url, *(str(port) for _, port in group.places)]
@@ -168,7 +168,7 @@ def main() -> int:
     if count < len(FAULTS):
         parser.error(f"--failovers: expected at least {len(FAULTS)}, not {count}")
     with contextlib.ExitStack() as stack:
-        group = Watched(ServerKind.VALKEY91, down_after=700)
+        group = SentinelGroup(ServerKind.VALKEY91, down_after=700)
         stack.callback(group.stop)
         results = {title: stack.enter_context(contending(name, group)) for title, name in CONTENDERS.items()}
         time.sleep(TTL + 2)

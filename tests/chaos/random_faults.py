@@ -35,7 +35,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from support.loop import RIG
+from support.background import BACKGROUND_LOOP
 from support.proxy import Mode, Proxy
 from support.servers import Server, binaries
 
@@ -348,7 +348,7 @@ def main() -> int:
     try:
         report = Chaos(options.seed, options.distance).run(options.seconds)
     finally:
-        RIG.stop()
+        BACKGROUND_LOOP.stop()
     print(json.dumps(vars(report)) if options.json else report)
     return 1 if report.lost or report.false_alarms or report.overlapping_writes or report.most_holders > PERMITS else 0
 

@@ -29,7 +29,7 @@ def run(capsys, monkeypatch):
 
 
 @pytest.fixture
-def decoded(run):
+def run_json(run):
     """Run the CLI with --json and return its exit code and parsed output."""
 
     def call(*words):

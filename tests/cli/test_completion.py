@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 LINES = {
     "redlock st": "redlock status ",

@@ -6,7 +6,7 @@ import pytest
 
 from redlock.demo.servers import _free_ports
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 
 def test_demo_parses_its_own_arguments(run):

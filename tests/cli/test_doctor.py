@@ -11,7 +11,7 @@ import pytest
 from redlock.cli import checks, main
 from redlock.cli.facts import Facts
 from support.servers import Server, ServerKind, wait_until
-from support.topology import Cluster, Watched
+from support.topology import Cluster, SentinelGroup
 
 QUIET = ("same-machine", "persistence", "latency")  # checks that can fail for any server on this machine
 
@@ -41,7 +41,7 @@ def name(server):
     return f"127.0.0.1:{server.port}/0"
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_healthy_servers_pass(masters, kind, doctor):
     servers = masters(3)
     code, found = doctor(*urls_of(servers))
@@ -134,7 +134,7 @@ def test_replica_is_error(masters, doctor):
 
 @pytest.mark.slow
 def test_sentinel_failover_warns(capsys):
-    watched = Watched(ServerKind.VALKEY91)
+    watched = SentinelGroup(ServerKind.VALKEY91)
     try:
         master = name(watched.master)
         with pytest.raises(SystemExit) as caught:
@@ -181,9 +181,9 @@ def test_weak_persistence_warns(spawn, doctor):
 
 
 @pytest.mark.slow
-def test_high_latency_is_error(masters, doctor, through):
+def test_high_latency_is_error(masters, doctor, make_proxy):
     servers = masters(3)
-    proxy = through(servers[2])
+    proxy = make_proxy(servers[2])
     proxy.delay = 0.15
     words = ["--ttl=200ms", "--read-only", *urls_of([*servers[:2], proxy])]
     code, found = doctor(*words, ignore=("same-machine", "persistence", "same-server", "clock", "acl"))
@@ -256,8 +256,8 @@ def test_persistence_is_unknown_without_config(spawn, doctor):
     assert (code, found) == (1, [("persistence", "unknown", name(server))])
 
 
-def test_unverified_certificate_is_error(masters, fronts, authority, doctor):
-    front = fronts(masters(1)[0], authority.server)
+def test_unverified_certificate_is_error(masters, make_tls_proxy, authority, doctor):
+    front = make_tls_proxy(masters(1)[0], authority.server)
     assert doctor(f"{front.url}?ssl_ca_certs={authority.ca}") == (0, [])
     code, found = doctor(f"{front.url}?ssl_cert_reqs=none")
     assert (code, found) == (2, [("tls", "error", name(front))])

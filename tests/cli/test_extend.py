@@ -6,7 +6,7 @@ import pytest
 
 from support.command import urls
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 TTL = "20s"
 

@@ -16,36 +16,36 @@ import pytest
 import redlock
 from redlock.cli import main, parser
 from redlock.cli.servers import create_manager
-from support.command import WORDS, Command, command, environment, redlock_, urls
-from support.locks import PROMPT, held, nothing_left
+from support.command import WORDS, Command, command, environment, run_cli, urls
+from support.locks import HANG_TIMEOUT, held, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 TTL = "300000"  # ms; outlasts many process startups on a busy machine
 
 
 def test_lock_prints_key_that_unlock_accepts(masters):
     servers = masters(3)
-    code, out, err = redlock_(*urls(servers), "lock", "r", TTL)
+    code, out, err = run_cli(*urls(servers), "lock", "r", TTL)
     assert (code, err) == (0, "ok\n")
     assert re.fullmatch(r"[A-Za-z0-9]{22}\n", out)
     key = out.strip()
     assert held(servers).count(key.encode()) >= 2
-    assert redlock_(*urls(servers), "unlock", "r", key) == (0, "", "ok\n")
+    assert run_cli(*urls(servers), "unlock", "r", key) == (0, "", "ok\n")
     nothing_left(servers)
 
 
 @pytest.mark.slow
 def test_quiet_hides_conflicts_but_not_errors(masters):
     servers = masters(3)
-    code, out, err = redlock_(*urls(servers), "--quiet", "lock", "r", TTL)
+    code, out, err = run_cli(*urls(servers), "--quiet", "lock", "r", TTL)
     assert (code, len(out), err) == (0, 23, "")
-    assert redlock_(*urls(servers), "--quiet", "lock", "r", TTL, "--retry-count=0") == (1, "", "")
-    assert redlock_(*urls(servers), "--quiet", "run", "r", "--", "echo", "no") == (75, "", "")
+    assert run_cli(*urls(servers), "--quiet", "lock", "r", TTL, "--retry-count=0") == (1, "", "")
+    assert run_cli(*urls(servers), "--quiet", "run", "r", "--", "echo", "no") == (75, "", "")
     lost = "failed: no server held the lock with the given KEY\n"
-    assert redlock_(*urls(servers), "--quiet", "unlock", "r", "wrong") == (1, "", lost)
+    assert run_cli(*urls(servers), "--quiet", "unlock", "r", "wrong") == (1, "", lost)
     servers[0].kill()
     servers[1].kill()
     # For a held lock, one "refused" vote and one error would decide the attempt, which then counts as a conflict.
@@ -54,10 +54,10 @@ def test_quiet_hides_conflicts_but_not_errors(masters):
         ["run", "free", "--", "echo", "no"],
         ["unlock", "r", out.strip()],
     ):
-        code, out, err = redlock_(*urls(servers), "--quiet", *words)
+        code, out, err = run_cli(*urls(servers), "--quiet", *words)
         assert (code, out) == (3, "")
         assert err.startswith("error: cannot use a majority of the Redis servers\n  127.0.0.1:")
-    code, out, err = redlock_("--quiet", "--redis", "http://h", "lock", "r", TTL)
+    code, out, err = run_cli("--quiet", "--redis", "http://h", "lock", "r", TTL)
     assert (code, out) == (2, "")
     assert err.startswith("error: ")
 
@@ -75,7 +75,7 @@ def test_outage_exits_3_and_lists_servers(masters, words):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
-    code, out, err = redlock_(*urls(servers), *words)
+    code, out, err = run_cli(*urls(servers), *words)
     assert (code, out) == (3, "")
     lines = err.splitlines()
     assert lines[0] == "error: cannot use a majority of the Redis servers"
@@ -87,9 +87,9 @@ def test_outage_exits_3_and_lists_servers(masters, words):
 def test_lock_and_unlock_tolerate_dead_minority(masters):
     servers = masters(3)
     servers[0].kill()
-    code, out, err = redlock_(*urls(servers), "lock", "r", TTL)
+    code, out, err = run_cli(*urls(servers), "lock", "r", TTL)
     assert (code, err) == (0, "ok\n")
-    assert redlock_(*urls(servers), "unlock", "r", out.strip()) == (0, "", "ok\n")
+    assert run_cli(*urls(servers), "unlock", "r", out.strip()) == (0, "", "ok\n")
     nothing_left(servers[1:])
 
 
@@ -98,9 +98,9 @@ def test_lock_names_are_locale_independent(masters):
     """Otherwise two machines could hold the same lock."""
     (server,) = masters(1)
     ascii_only = {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
-    assert redlock_(*urls([server]), "lock", "Zähler", TTL, env=ascii_only)[0] == 0
+    assert run_cli(*urls([server]), "lock", "Zähler", TTL, env=ascii_only)[0] == 0
     assert server.keys() == {"Zähler".encode()}
-    assert redlock_(*urls([server]), "lock", "Zähler", TTL, "--retry-count=0") == (1, "", "failed\n")
+    assert run_cli(*urls([server]), "lock", "Zähler", TTL, "--retry-count=0") == (1, "", "failed\n")
 
 
 @pytest.mark.parametrize("key", ["wrong", "b'wrong'"])
@@ -171,7 +171,7 @@ def test_empty_redlock_urls_is_usage_error(empty, run):
 def test_duplicate_server_warns_once(masters, second):
     (server,) = masters(1)
     words = ["--redis", server.url, "--redis", second.format(server.port), "lock", "r", TTL]
-    warnings = [line for line in redlock_(*words)[2].splitlines() if line.startswith("warning: ")]
+    warnings = [line for line in run_cli(*words)[2].splitlines() if line.startswith("warning: ")]
     assert len(warnings) == 1
     assert f"127.0.0.1:{server.port}" in warnings[0]
 
@@ -223,7 +223,7 @@ def test_ctrl_c_interrupts_wait(scripted):
         waiting.send_signal(signal.SIGINT)
         assert waiting.communicate(timeout=60) == ("", "")
     assert waiting.returncode == -signal.SIGINT
-    assert time.monotonic() - start < PROMPT
+    assert time.monotonic() - start < HANG_TIMEOUT
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, pytest.param(signal.SIGHUP, marks=pytest.mark.slow)])
@@ -338,7 +338,7 @@ def test_usage_errors_exit_2(words, text, run):
 
 
 def test_version():
-    assert redlock_("--version") == (0, f"redlock-rs {redlock.__version__}\n", "")
+    assert run_cli("--version") == (0, f"redlock-rs {redlock.__version__}\n", "")
 
 
 @pytest.mark.parametrize("words", [["--help"], ["lock", "--help"], ["unlock", "--help"]])
@@ -362,8 +362,8 @@ def test_main_accepts_argv_and_raises_system_exit(masters, capsys):
     assert held([server]) == [capsys.readouterr().out.strip().encode()]
 
 
-def test_retry_budget_does_not_limit_first_attempt(masters, through, run):
-    proxy = through(masters(1)[0])
+def test_retry_budget_does_not_limit_first_attempt(masters, make_proxy, run):
+    proxy = make_proxy(masters(1)[0])
     proxy.delay = 0.6  # longer than all the retry delays together
     assert run("--redis", f"{proxy.url}?socket_timeout=10", "lock", "r", TTL, "--retry-delay=10")[0] == 0
 
@@ -372,5 +372,5 @@ def test_retry_budget_does_not_limit_first_attempt(masters, through, run):
 @pytest.mark.parametrize("ttl, warns", [("999", True), ("999ms", False), ("1000", False)])
 @pytest.mark.slow
 def test_small_bare_ttl_warns(masters, words, ttl, warns):
-    _, _, err = redlock_(*urls(masters(1)), *words, ttl)
+    _, _, err = run_cli(*urls(masters(1)), *words, ttl)
     assert ("milliseconds; write" in err) == warns

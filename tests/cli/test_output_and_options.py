@@ -12,10 +12,10 @@ import pytest
 
 from redlock.cli import durations, output, parser
 from redlock.cli.checks import CHECKS
-from support.command import WORDS, command, environment, redlock_, urls
+from support.command import WORDS, command, environment, run_cli, urls
 from support.locks import held, nothing_left
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 TTL = "20s"
 
@@ -119,7 +119,7 @@ def test_usage_error_shows_subcommand_usage(run, words, text):
 def test_run_accepts_flock_short_options(masters, run, options):
     servers = masters(1)
     run(*urls(servers), "lock", "r", TTL)
-    assert redlock_(*urls(servers), "--quiet", "run", *options, "r", "--", "echo", "no") == (75, "", "")
+    assert run_cli(*urls(servers), "--quiet", "run", *options, "r", "--", "echo", "no") == (75, "", "")
 
 
 def test_doctor_help_examples_use_existing_checks(run):
@@ -132,40 +132,40 @@ def test_doctor_help_examples_use_existing_checks(run):
 # -- JSON, files, and options in any position --------------------------------------------------------------------------
 
 
-def test_json_for_lock_and_unlock(masters, decoded, timed):
+def test_json_for_lock_and_unlock(masters, run_json, timed):
     servers = masters(3)
-    code, facts = decoded(*urls(servers), "lock", "r", TTL)
+    code, facts = run_json(*urls(servers), "lock", "r", TTL)
     assert code == 0
     assert (facts["name"], len(facts["key"])) == ("r", 22)
     assert 0 < facts["validity_ms"] < 20_000
     if timed:
         assert facts["validity_ms"] > 19_000
-    code, refused = decoded(*urls(servers), "lock", "r", TTL, "--retry-count=0")
+    code, refused = run_json(*urls(servers), "lock", "r", TTL, "--retry-count=0")
     assert (code, refused["error"]) == (1, "not acquired")
     assert {each["said"] for each in refused["servers"]} <= {"granted", "refused", "not asked", "not awaited"}
-    assert decoded(*urls(servers), "unlock", "r", "wrong")[1]["error"] == "not held"
-    code, released = decoded(*urls(servers), "unlock", "r", facts["key"])
+    assert run_json(*urls(servers), "unlock", "r", "wrong")[1]["error"] == "not held"
+    code, released = run_json(*urls(servers), "unlock", "r", facts["key"])
     assert (code, released["released"]) == (0, True)
 
 
-def test_json_for_outage_and_invalid_url(masters, decoded):
+def test_json_for_outage_and_invalid_url(masters, run_json):
     servers = masters(3)
     for server in servers:
         server.kill()
-    code, facts = decoded(*urls(servers), "lock", "r", TTL, "--retry-count=0")
+    code, facts = run_json(*urls(servers), "lock", "r", TTL, "--retry-count=0")
     assert (code, facts["error"]) == (3, "cannot use a majority of the Redis servers")
     assert [each["server"] for each in facts["servers"]] == [address(server) for server in servers]
-    code, facts = decoded("--redis", "http://h", "status", "r")
+    code, facts = run_json("--redis", "http://h", "status", "r")
     assert code == 2
     assert facts["error"].startswith("server 1 of 1: unsupported URL scheme; expected one of")
 
 
-def test_urls_from_file(masters, tmp_path, decoded):
+def test_urls_from_file(masters, tmp_path, run_json):
     servers = masters(3)
     path = tmp_path / "urls"
     path.write_text("# the servers\n" + "\n".join(server.url for server in servers))
     for words in (["--urls-file", str(path), "lock", "r", TTL], ["status", "r", "--urls-file", str(path)]):
-        code, facts = decoded(*words)
+        code, facts = run_json(*words)
         assert code == 0
     assert facts["servers"] >= 2
 
@@ -196,11 +196,11 @@ def test_missing_or_empty_urls_file_is_usage_error(tmp_path, run, text):
     assert err.startswith("error: --urls-file: ")
 
 
-def test_redis_options_around_subcommand_are_combined(masters, decoded):
+def test_redis_options_around_subcommand_are_combined(masters, run_json):
     servers = masters(3)
     for server in servers:
         server.admin.set("r", "key")
-    code, facts = decoded(*urls(servers[:1]), "status", "r", *urls(servers[1:]))
+    code, facts = run_json(*urls(servers[:1]), "status", "r", *urls(servers[1:]))
     assert (code, facts["servers"]) == (0, 3)
 
 
@@ -334,7 +334,7 @@ def test_subcommands_never_print_password(spawn, words, state):
         server.kill()
     port = "port" if state == "bad" else server.port
     url = f"redis://default:{CANARY}@127.0.0.1:{port}?protocol=3"
-    code, out, err = redlock_(*words, env={"REDLOCK_URLS": url})
+    code, out, err = run_cli(*words, env={"REDLOCK_URLS": url})
     assert (code == 2) == (state == "bad" or (words == ["doctor"] and state != "right"))
     assert "Traceback" not in err
     assert CANARY not in out + err
@@ -373,7 +373,7 @@ def test_invalid_url_error_omits_password(url, words, run):
 
 
 @pytest.mark.parametrize("source", ["before", "after", "environment"])
-def test_every_subcommand_applies_prefix(masters, run, decoded, monkeypatch, source):
+def test_every_subcommand_applies_prefix(masters, run, run_json, monkeypatch, source):
     (server,) = masters(1)
     server.admin.set("other", "k" * 22, px=20_000)
     monkeypatch.setenv("REDLOCK_URLS", server.url)
@@ -381,7 +381,7 @@ def test_every_subcommand_applies_prefix(masters, run, decoded, monkeypatch, sou
 
     def call(*words):
         before, after = (["--prefix=app:"] if source == place else [] for place in ("before", "after"))
-        code, facts = decoded(*before, *words, *after)
+        code, facts = run_json(*before, *words, *after)
         assert code == 0
         return facts
 
@@ -403,16 +403,16 @@ def test_child_does_not_inherit_prefix_option(masters):
     server.admin.set("backup", "k" * 22, px=300_000)
     script = '"$@" --prefix=app: extend "$REDLOCK_NAME" "$REDLOCK_KEY" 1m && "$@" status backup'
     words = ["run", "--prefix=app:", "r", "--", "sh", "-c", script, "sh", *WORDS]
-    code, out, _ = redlock_(*words, env={"REDLOCK_URLS": server.url})
+    code, out, _ = run_cli(*words, env={"REDLOCK_URLS": server.url})
     assert (code, out.partition(": held")[0]) == (0, "backup")
 
 
-def test_doctor_applies_prefix_to_test_keys(spawn, decoded):
+def test_doctor_applies_prefix_to_test_keys(spawn, run_json):
     server = spawn("--user", "locker", "on", ">pw", "~app:*", "+@all")
     url = server.url.replace("//", "//locker:pw@")
 
     def failed_checks(*words):
-        findings = decoded("doctor", "--samples=1", *words, url)[1]["findings"]
+        findings = run_json("doctor", "--samples=1", *words, url)[1]["findings"]
         return {each["check"] for each in findings if each["level"] != "ok"} & {"test-lock", "acl"}
 
     assert failed_checks()
@@ -429,7 +429,7 @@ def test_doctor_applies_prefix_to_test_keys(spawn, decoded):
 )
 def test_rejected_connection_reports_cause(spawn, run, words, password, db, cause):
     server = spawn(password="right")
-    call = redlock_ if words[0] == "run" else run
+    call = run_cli if words[0] == "run" else run
     code, _, err = call("--redis", f"redis://:{password}@127.0.0.1:{server.port}/{db}", *words)
     assert code == 3
     assert err.startswith(f"error: cannot use the Redis server\n  127.0.0.1:{server.port}/{db}: {cause}")

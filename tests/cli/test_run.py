@@ -19,11 +19,11 @@ from pathlib import Path
 
 import pytest
 
-from support.command import WORDS, command, environment, redlock_, urls
-from support.locks import PROMPT, TTL, held, manager, nothing_left, occupy, patient
+from support.command import WORDS, command, environment, run_cli, urls
+from support.locks import HANG_TIMEOUT, TTL, held, manager, nothing_left, occupy, with_long_timeout
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 SHORT_TTL = 600  # ms; only for `timing` tests, because a brief stall loses the lock
 SAFE_TTL = 2400  # ms; renewed within a second, and survives a renewal that is 1.4 s late
@@ -183,7 +183,7 @@ def test_signals_reach_whole_process_group(masters):
 def test_run_reraises_signal_that_killed_child(masters, number):
     """Otherwise Ctrl-C would not break out of a shell loop, and systemd would mark a stopped service as failed."""
     servers = masters(1)
-    assert redlock_(*urls(servers), "run", "r", "--", "sh", "-c", f"kill -{number:d} $$") == (-number, "", "")
+    assert run_cli(*urls(servers), "run", "r", "--", "sh", "-c", f"kill -{number:d} $$") == (-number, "", "")
     nothing_left(servers)
 
 
@@ -221,7 +221,7 @@ def test_sigtstp_stops_run_and_child(masters):
 )
 def test_exec_failure_releases_lock(masters, program, code):
     servers = masters(1)
-    found, out, err = redlock_(*urls(servers), "run", "r", "--", program)
+    found, out, err = run_cli(*urls(servers), "run", "r", "--", program)
     assert (found, out) == (code, "")
     assert err.startswith(f"error: {program}: ")
     nothing_left(servers)
@@ -233,13 +233,13 @@ def test_run_starts_script_without_shebang(masters, tmp_path):
     (tmp_path / "job").write_text("echo $1\n")
     (tmp_path / "job").chmod(0o755)
     words = [*urls(masters(1)), "run", "r", "--", "job", "two words"]
-    assert redlock_(*words, env={"PATH": f"{tmp_path}:{os.environ['PATH']}"}) == (0, "two words\n", "")
+    assert run_cli(*words, env={"PATH": f"{tmp_path}:{os.environ['PATH']}"}) == (0, "two words\n", "")
 
 
 def test_fencing_tokens_increase(masters):
     servers = masters(3)
     words = [*urls(servers), "run", "--fencing", "r", "--", "sh", "-c", "echo $REDLOCK_TOKEN"]
-    (_, first, _), (_, second, _) = redlock_(*words), redlock_(*words)
+    (_, first, _), (_, second, _) = run_cli(*words), run_cli(*words)
     assert 0 < int(first) < int(second)
 
 
@@ -247,7 +247,7 @@ def test_fencing_tokens_increase(masters):
 def test_child_does_not_inherit_outer_token(masters):
     servers = masters(1)
     words = [*urls(servers), "run", "r", "--", "sh", "-c", "echo ${REDLOCK_TOKEN-none}"]
-    assert redlock_(*words, env={"REDLOCK_TOKEN": "5"}) == (0, "none\n", "")
+    assert run_cli(*words, env={"REDLOCK_TOKEN": "5"}) == (0, "none\n", "")
 
 
 @pytest.mark.parametrize("options, seen", [pytest.param([], True, marks=pytest.mark.slow), (["--hide-urls"], False)])
@@ -255,7 +255,7 @@ def test_child_inherits_urls_unless_hidden(masters, options, seen):
     (server,) = masters(1)
     words = ["run", *options, "r", "--", "sh", "-c", "echo ${REDLOCK_URLS-none}"]
     expected = server.url if seen else "none"
-    assert redlock_(*words, env={"REDLOCK_URLS": server.url}) == (0, f"{expected}\n", "")
+    assert run_cli(*words, env={"REDLOCK_URLS": server.url}) == (0, f"{expected}\n", "")
 
 
 @pytest.mark.slow
@@ -263,7 +263,7 @@ def test_child_does_not_start_if_fencing_is_unavailable(spawn):
     server = spawn(password="pw")
     server.admin.acl_setuser("u", enabled=True, passwords=["+pw"], keys=["*"], categories=["+@all"], commands=["-time"])
     url = f"redis://u:pw@127.0.0.1:{server.port}"
-    code, out, err = redlock_("--redis", url, "run", "--fencing", "--wait=0", "r", "--", "echo", "no")
+    code, out, err = run_cli("--redis", url, "run", "--fencing", "--wait=0", "r", "--", "echo", "no")
     assert (code, out) == (3, "")
     assert err.startswith("error: fencing tokens are unavailable\n")
 
@@ -282,8 +282,8 @@ def test_child_does_not_start_if_fencing_is_unavailable(spawn):
 def test_conflict_exit_code(masters, options, code):
     servers = masters(3)
     hold(servers)
-    words = [*urls(map(patient, servers)), "run", *options, "r", "--", "echo", "no"]
-    exit_code, stdout, stderr = redlock_(*words)
+    words = [*urls(map(with_long_timeout, servers)), "run", *options, "r", "--", "echo", "no"]
+    exit_code, stdout, stderr = run_cli(*words)
     assert (exit_code, stdout) == (code, "")
     assert re.fullmatch(r"r: held by lock\(\) or other data \(unverified, \w{16}\)\n", stderr)
 
@@ -293,9 +293,9 @@ def test_conflict_reports_holder(masters):
     servers = masters(1)
     words = [*urls(servers), "run", "r", "--", "true"]
     with manager(servers).mutex("r", owner="worker-7"):
-        code, _, err = redlock_(*words)
+        code, _, err = run_cli(*words)
         assert (code, err.partition(" (")[0]) == (75, "r: held by worker-7")
-        assert redlock_("--quiet", *words) == (75, "", "")
+        assert run_cli("--quiet", *words) == (75, "", "")
 
 
 WAITING = "r: the lock is already held; waiting\n"
@@ -305,11 +305,11 @@ WAITING = "r: the lock is already held; waiting\n"
 def test_wait_timeout_exits_75(masters):
     servers = masters(3)
     hold(servers)
-    words = [*urls(map(patient, servers)), "run", "--wait=100ms", "r", "--", "echo", "no"]
-    code, stdout, stderr = redlock_(*words)
+    words = [*urls(map(with_long_timeout, servers)), "run", "--wait=100ms", "r", "--", "echo", "no"]
+    code, stdout, stderr = run_cli(*words)
     assert (code, stdout) == (75, "")
     assert stderr.startswith(f"{WAITING}r: held by lock() or other data (unverified, ")
-    assert redlock_("--quiet-conflict", *words) == (75, "", "")
+    assert run_cli("--quiet-conflict", *words) == (75, "", "")
 
 
 @pytest.mark.slow
@@ -317,14 +317,14 @@ def test_shared_admits_readers_until_writer_waits(masters, run):
     servers = masters(3)
     words = [*urls(servers), "run"]
     with manager(servers).rwlock("r", owner="first").read:
-        code, shown, _ = redlock_(*words, "--shared", "r", "--", *WORDS, *urls(servers), "status", "r")
+        code, shown, _ = run_cli(*words, "--shared", "r", "--", *WORDS, *urls(servers), "status", "r")
         assert (code, shown.splitlines()[0]) == (0, "r: 2 readers")
         assert "  reader: held by first (" in shown
         assert "  reader  " in run(*urls(servers), "list")[1]
-        assert redlock_(*words, "r", "--", "true")[0] == 75
+        assert run_cli(*words, "r", "--", "true")[0] == 75
         writer = subprocess.Popen([*WORDS, *words, "--wait=2m", "r", "--", "true"], stderr=subprocess.DEVNULL)
-        wait_until(lambda: redlock_(*words, "-s", "r", "--", "true")[0] == 75, 60)
-    assert writer.wait(PROMPT) == 0
+        wait_until(lambda: run_cli(*words, "-s", "r", "--", "true")[0] == 75, 60)
+    assert writer.wait(HANG_TIMEOUT) == 0
     nothing_left(servers)
     assert run(*words, "--shared", "--fencing", "r", "--", "true")[0] == 2
 
@@ -334,8 +334,8 @@ def test_conflict_reports_only_blocking_holders(masters):
     servers = masters(1)
     for name, owner in [("r::rlpermit:2", "other"), ("r", "blocker")]:
         servers[0].admin.set(name, f"{owner}:redlock/host/1/{len(owner)}/key", px=60_000)
-    assert "held by blocker" in redlock_(*urls(servers), "run", "--wait=1ms", "r", "--", "true")[2]
-    assert ", among others" in redlock_(*urls(servers), "run", "--wait=1ms", "--permits=2", "r", "--", "true")[2]
+    assert "held by blocker" in run_cli(*urls(servers), "run", "--wait=1ms", "r", "--", "true")[2]
+    assert ", among others" in run_cli(*urls(servers), "run", "--wait=1ms", "--permits=2", "r", "--", "true")[2]
 
 
 @pytest.mark.parametrize("wait", ["30s", pytest.param("forever", marks=pytest.mark.slow)])
@@ -373,14 +373,14 @@ def test_run_warns_while_waiting_out_outage(masters, quiet):
 def test_nested_run_reports_enclosing_holder(masters, names):
     servers = masters(3)
     words = [word for name in names for word in (*WORDS, *urls(servers), "run", name, "--")]
-    assert redlock_(*words[len(WORDS) :], "true") == (75, "", "r: held by an enclosing `redlock run`\n")
+    assert run_cli(*words[len(WORDS) :], "true") == (75, "", "r: held by an enclosing `redlock run`\n")
 
 
 def test_outage_exits_3_and_lists_servers(masters):
     servers = masters(3)
     for server in servers[:2]:
         server.kill()
-    code, out, err = redlock_(*urls(servers), "run", "--wait=0", "r", "--", "echo", "no")
+    code, out, err = run_cli(*urls(servers), "run", "--wait=0", "r", "--", "echo", "no")
     assert (code, out) == (3, "")
     assert err.startswith("error: cannot use a majority of the Redis servers\n")
     assert len(err.splitlines()) == 4
@@ -415,7 +415,7 @@ def test_sigtstp_while_waiting_stops_only_run(masters):
         wait_until(lambda: state(run.process.pid) == "T")
         run.send(signal.SIGCONT)
         wait_until(lambda: state(run.process.pid) != "T")
-        redlock_(*urls(servers), "unlock", "r", key)
+        run_cli(*urls(servers), "unlock", "r", key)
         pid = int(run.hear())
         time.sleep(0.2)
         assert "T" not in (state(run.process.pid), state(pid))
@@ -754,7 +754,7 @@ def test_ctrl_c_interrupts_child_and_releases_lock(masters):
         start = time.monotonic()
         os.write(terminal, b"\x03")
         assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 8
-        assert time.monotonic() - start < PROMPT
+        assert time.monotonic() - start < HANG_TIMEOUT
     nothing_left(servers)
 
 
@@ -834,7 +834,7 @@ def test_usage_errors_exit_2(words, text, run):
 def test_arguments_after_double_dash_go_to_child(masters):
     servers = masters(1)
     words = ["run", "r", "--ttl=20s", "--", "printf", "%s,", "--help", "--", "--ttl"]
-    assert redlock_(*urls(servers), *words) == (0, "--help,--,--ttl,", "")
+    assert run_cli(*urls(servers), *words) == (0, "--help,--,--ttl,", "")
 
 
 @pytest.mark.slow
@@ -860,17 +860,17 @@ def test_run_makes_one_attempt_by_default(masters):
     (server,) = masters(1)
     hold([server])
     server.admin.config_resetstat()
-    code, _, _ = redlock_(*urls([server]), "run", "r", "--", "true")
+    code, _, _ = run_cli(*urls([server]), "run", "r", "--", "true")
     assert (code, server.admin.info("commandstats")["cmdstat_set"]["calls"]) == (75, 1)
 
 
 def test_run_writes_json_to_stderr(masters):
     servers = masters(1)
-    code, out, err = redlock_("--json", *urls(servers), "run", "r", "--", "echo", "out")
+    code, out, err = run_cli("--json", *urls(servers), "run", "r", "--", "echo", "out")
     assert (code, out) == (0, "out\n")
     assert json.loads(err) == {"name": "r", "exit_code": 0, "lost": None}
     hold(servers)
-    _, _, err = redlock_("--json", *urls(servers), "run", "r", "--", "true")
+    _, _, err = run_cli("--json", *urls(servers), "run", "r", "--", "true")
     facts = json.loads(err)
     assert (facts["error"], facts["name"]) == ("contended", "r")
     assert [each["said"] for each in facts["servers"]] == ["refused"]
@@ -885,7 +885,7 @@ def test_run_writes_json_to_stderr(masters):
     ],
 )
 def test_json_error_is_single_object_on_stderr(masters, words, error):
-    _, out, err = redlock_("--json", *urls(masters(1)), *words)
+    _, out, err = run_cli("--json", *urls(masters(1)), *words)
     assert out == ""
     assert json.loads(err)["error"].startswith(error)
 
@@ -893,7 +893,7 @@ def test_json_error_is_single_object_on_stderr(masters, words, error):
 @pytest.mark.slow
 def test_json_is_valid_on_non_utf8_stderr(masters):
     words = ["--json", *urls(masters(1)), "run", "🔒", "--", "true"]
-    assert json.loads(redlock_(*words, env={"PYTHONIOENCODING": "latin-1"})[2])["name"] == "🔒"
+    assert json.loads(run_cli(*words, env={"PYTHONIOENCODING": "latin-1"})[2])["name"] == "🔒"
 
 
 @pytest.mark.slow

@@ -17,7 +17,7 @@ from support.command import command, urls
 from support.locks import TTL, held, manager, nothing_left, warm
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 ME = f"{socket.gethostname()}:{os.getpid()}"
 SINCE = r"since \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC \([\d.]+m?s ago\)"
@@ -30,10 +30,10 @@ def dlm(servers):
     return made
 
 
-def test_status_shows_holder_and_acquisition_time(servers, dlm, run, decoded):
+def test_status_shows_holder_and_acquisition_time(servers, dlm, run, run_json):
     with dlm.mutex("r", owner="worker-7") as lease:
         wait_until(lambda: all(held(servers)))
-        code, facts = decoded(*urls(servers), "status", "r")
+        code, facts = run_json(*urls(servers), "status", "r")
         assert (code, facts["name"], facts["held"], facts["owner"], facts["servers"]) == (0, "r", True, "worker-7", 3)
         assert datetime.fromisoformat(facts["since"]) == dlm.status("r").since
         assert (facts["holders"][0]["pid"], 0 < facts["remaining"] <= 30) == (os.getpid(), True)
@@ -41,7 +41,7 @@ def test_status_shows_holder_and_acquisition_time(servers, dlm, run, decoded):
         assert (code, err) == (0, "")
         assert re.fullmatch(rf"r: held by worker-7 \({ME}\) {SINCE}, \d+\.\ds left, on 3 of 3 servers\n", out)
         assert lease.key[-22:].decode() not in out + str(facts) + run(*urls(servers), "list")[1]
-    assert decoded(*urls(servers), "status", "r") == (1, {"name": "r", "held": False, "holders": []})
+    assert run_json(*urls(servers), "status", "r") == (1, {"name": "r", "held": False, "holders": []})
     assert run(*urls(servers), "status", "r") == (1, "r: free\n", "")
 
 
@@ -68,7 +68,7 @@ def test_outage_exits_3_but_dead_minority_does_not(servers, dlm, run, words):
     assert err.startswith("error: cannot use a majority of the Redis servers\n  127.0.0.1:")
 
 
-def test_list_shows_only_locks(servers, dlm, run, decoded):
+def test_list_shows_only_locks(servers, dlm, run, run_json):
     assert run(*urls(servers), "list") == (0, "no locks\n", "")
     for server in servers:
         server.admin.set("cache", "data", px=TTL)
@@ -82,17 +82,17 @@ def test_list_shows_only_locks(servers, dlm, run, decoded):
         assert lines[0] == ["NAME", "HOLDER", "AGE", "LEFT", "WAITING", "SERVERS"]
         assert [line[1] for line in lines[1:]] == [f"min_hold of {ME}", "2 holders", ME, ME, ME]
         assert [line[0] for line in (*lines[1:3], lines[5])] == ["done", "exports", "\\x1b[2J\\nname"]
-        (facts,) = decoded(*urls(servers), "list", "ex*")[1]["locks"]
+        (facts,) = run_json(*urls(servers), "list", "ex*")[1]["locks"]
         assert sorted(holder["permit"] for holder in facts["holders"]) == [1, 2]
     assert re.match(rf"done: released by {ME}, kept by min_hold {SINCE}", run(*urls(servers), "status", "done")[1])
 
 
-def test_ambiguous_value_is_marked_unverified(servers, dlm, run, decoded):
+def test_ambiguous_value_is_marked_unverified(servers, dlm, run, run_json):
     for server in servers:
         server.admin.set("session:1", "Zq3hVnXw8TkLmB0aYcR7sA", px=TTL)  # from secrets.token_urlsafe(16)
     assert dlm.lock("plain", TTL)
     with dlm.mutex("leased"):
-        states = {each["name"]: each["holders"][0]["state"] for each in decoded(*urls(servers), "list")[1]["locks"]}
+        states = {each["name"]: each["holders"][0]["state"] for each in run_json(*urls(servers), "list")[1]["locks"]}
         assert states == {"leased": "held", "plain": "unverified", "session:1": "unverified"}
         rows = run(*urls(servers), "list")[1].splitlines()
         assert [row.split()[0] for row in rows if "unverified" in row] == ["plain", "session:1"]

@@ -9,7 +9,7 @@ import pytest
 from support.command import command, urls
 from support.locks import held, nothing_left
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 TTL = "20s"
 

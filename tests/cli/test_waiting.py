@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from support.command import command, redlock_, urls
+from support.command import command, run_cli, urls
 from support.locks import occupy
 from support.servers import wait_until
 
@@ -16,7 +16,7 @@ WAITS = {"lock": ["lock", "r", "20s", "--retry-count=-1"], "run": ["run", "r", "
 CAUSES = {"kill": "Redis at 127.0.0.1:{}/0: ", "freeze": "Redis at 127.0.0.1:{}/0 timed out"}
 LIMIT = 1.5  # the guaranteed second, plus a margin for a busy machine
 
-pytestmark = [pytest.mark.once, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
+pytestmark = [pytest.mark.one_python, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
 
 
 def next_line(process, timeout):
@@ -74,7 +74,7 @@ def test_json_outage_warning(words):
 def test_authentication_failure_exits_3_without_waiting(spawn, words, credentials):
     servers = [spawn(password="secret"), spawn(password="secret"), spawn()]
     given = [f"redis://{credentials}127.0.0.1:{server.port}" for server in servers[:2]] + [servers[2].url]
-    code, out, err = redlock_(*words, env={"REDLOCK_URLS": " ".join(given)})
+    code, out, err = run_cli(*words, env={"REDLOCK_URLS": " ".join(given)})
     assert (code, out) == (3, "")
     assert err.startswith("error: cannot use a majority of the Redis servers\n")
     assert err.count("WRONGPASS" if credentials else "NOAUTH") == 2

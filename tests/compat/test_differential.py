@@ -17,11 +17,11 @@ import pytest
 import redis
 
 from redlock import Lock
-from support.locks import PROMPT, TTL, held, manager, nothing_left, occupy
+from support.locks import HANG_TIMEOUT, TTL, held, manager, nothing_left, occupy
 from support.scripted import OK
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 HERE = Path(__file__).parent
 DEFAULT = HERE.parents[1] / ".venvs" / "redlock-py" / "bin" / "python"
@@ -56,7 +56,7 @@ def outcomes(python, servers, grace=0.0):
 
 def test_outcomes_match_redlock_py(redlock_py, masters, timed):
     servers = masters(3)
-    theirs, ours = outcomes(redlock_py, servers), outcomes(sys.executable, servers, 0 if timed else PROMPT)
+    theirs, ours = outcomes(redlock_py, servers), outcomes(sys.executable, servers, 0 if timed else HANG_TIMEOUT)
     assert len(ours) > 80
     differ = {name: (theirs[name], ours[name]) for name in ours if theirs[name] != ours[name]}
     assert differ == {}
@@ -198,8 +198,8 @@ def test_unlock_waits_for_the_only_server(run, masters):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("delay, end", [(0.01, "os._exit(0)"), (0.1, "return")])
-def test_short_script_locks_high_latency_master(run, servers, through, delay, end):
-    proxy = through(servers[2])
+def test_short_script_locks_high_latency_master(run, servers, make_proxy, delay, end):
+    proxy = make_proxy(servers[2])
     proxy.delay = delay
     run([*servers[:2], proxy], "assert await Redlock(urls).lock('r', HOUR)", end)
     wait_until(lambda: all(held(servers)), what="the lock on all masters")
@@ -488,10 +488,10 @@ for thread in threads:
 
 
 @pytest.mark.timing
-def test_waiting_threads_need_no_more_connections(redlock_py, masters, through):
+def test_waiting_threads_need_no_more_connections(redlock_py, masters, make_proxy):
     (server,) = masters(1)
     occupy([server])
-    theirs, ours = through(server), through(server)
+    theirs, ours = make_proxy(server), make_proxy(server)
     for python, proxy in (redlock_py, theirs), (sys.executable, ours):
         proxy.delay = 0.01
         subprocess.run([python, "-c", WAITING_THREADS, proxy.url], capture_output=True, timeout=120, check=True)

@@ -25,8 +25,8 @@ import pytest
 import redis
 
 from redlock import Lock, MultipleRedlockException, Redlock
-from support.clients import Own
-from support.locks import PROMPT, TTL, held, is_native, manager, nothing_left
+from support.clients import CustomClient
+from support.locks import HANG_TIMEOUT, TTL, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
 
@@ -44,7 +44,7 @@ def manage(request):
             return dlm
         clients = [server.client() for server in servers]
         for client in clients:
-            client.__class__ = Own
+            client.__class__ = CustomClient
         dlm = Redlock(clients, retry_count, retry_delay)
         assert not is_native(dlm)
         return dlm
@@ -177,7 +177,7 @@ def test_huge_ttl_raises_unlike_redlock_py(scripted, ttl):
     assert server.commands == []
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_longest_ttl_is_accepted(masters):
     (server,) = masters(1)
     lock = Redlock([server.url]).lock("r", 2**62)
@@ -197,7 +197,7 @@ def test_invalid_resource_raises_unlike_redlock_py(scripted, resource):
     server = scripted()
     with pytest.raises(TypeError, match="resource must be str, bytes, memoryview, int or float, not"):
         Redlock([server.url]).lock(resource, TTL)
-    for client in (redis.Redis(port=server.port, encoding="latin-1"), Own(port=server.port)):
+    for client in (redis.Redis(port=server.port, encoding="latin-1"), CustomClient(port=server.port)):
         with pytest.raises(TypeError, match="resource must be"):
             Redlock([client]).lock(resource, TTL)
     assert server.commands == []
@@ -213,7 +213,7 @@ def test_lone_surrogate_raises_value_error(scripted):
 
 
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 def test_resource_size_limit(masters):
     (server,) = masters(1)
     dlm = Redlock([server.url])
@@ -345,7 +345,7 @@ for lock in (Lock(0, b"r", b"key"), Lock(0, memoryview(b"r"), "key")):
 @pytest.mark.slow
 def test_unlock_does_not_raise_bytes_warning():
     done = subprocess.run(
-        [sys.executable, "-bb", "-c", STRICT], capture_output=True, text=True, timeout=PROMPT + 30, check=False
+        [sys.executable, "-bb", "-c", STRICT], capture_output=True, text=True, timeout=HANG_TIMEOUT + 30, check=False
     )
     assert (done.returncode, "Traceback" in done.stderr) == (0, False), done.stderr
     assert "Error unlocking resource b'r' in server 127.0.0.1:1/0" in done.stderr
@@ -445,7 +445,7 @@ def test_lock_does_not_wait_for_frozen_master(masters):
         lock = dlm.lock("r", TTL)
         assert lock
         dlm.unlock(lock)
-    assert time.monotonic() - start < PROMPT
+    assert time.monotonic() - start < HANG_TIMEOUT
 
 
 def test_lock_returns_false_if_majority_is_down(masters):
@@ -454,7 +454,7 @@ def test_lock_returns_false_if_majority_is_down(masters):
         server.kill()
     start = time.monotonic()
     assert manager(servers, 3, 0.1).lock("r", TTL) is False
-    assert time.monotonic() - start < PROMPT
+    assert time.monotonic() - start < HANG_TIMEOUT
     nothing_left(servers[2:])
 
 
@@ -473,7 +473,7 @@ def test_custom_client_retry_delay_uses_time_sleep(monkeypatch):
     assert delays == pytest.approx([10] * 20, abs=2)
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 def test_full_retry_delay_follows_each_attempt(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     start = time.monotonic()

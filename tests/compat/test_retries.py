@@ -13,7 +13,7 @@ import pytest
 from support.locks import TTL, occupy, warm
 from support.servers import wait_until
 
-pytestmark = [pytest.mark.once, pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)]
+pytestmark = [pytest.mark.one_python, pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)]
 
 
 def messages(caplog, level):
@@ -83,10 +83,10 @@ def test_repeated_locks_need_only_basic_permissions(interface, spawn):
 
 
 @pytest.mark.timing
-def test_split_vote_does_not_repeat(interface, masters, through):
+def test_split_vote_does_not_repeat(interface, masters, make_proxy):
     """Each caller is close to two of four servers, so simultaneous attempts get two votes each."""
     servers = masters(4)
-    distant = [through(server) for server in servers]
+    distant = [make_proxy(server) for server in servers]
     managers = [
         interface.manager([*servers[:2], *distant[2:]], 4, 0.1),
         interface.manager([*distant[:2], *servers[2:]], 4, 0.1),
@@ -200,8 +200,8 @@ def test_ttl_meant_as_seconds_pauses_and_warns_once(interface, masters, caplog):
     assert "milliseconds" in warning
 
 
-def test_ttl_below_two_round_trips_warns_once(interface, masters, through, caplog):
-    proxy = through(masters(1)[0])
+def test_ttl_below_two_round_trips_warns_once(interface, masters, make_proxy, caplog):
+    proxy = make_proxy(masters(1)[0])
     dlm = interface.redlock([f"{proxy.url}?socket_timeout=10"], 3, 0.02)
     dlm.unlock(dlm.lock("r", TTL))
     proxy.delay = 0.06
@@ -210,8 +210,8 @@ def test_ttl_below_two_round_trips_warns_once(interface, masters, through, caplo
     assert messages(caplog, logging.ERROR) == []
 
 
-def test_short_ttl_is_reported_while_attempts_remain(interface, masters, through, caplog):
-    proxy = through(masters(1)[0])
+def test_short_ttl_is_reported_while_attempts_remain(interface, masters, make_proxy, caplog):
+    proxy = make_proxy(masters(1)[0])
     proxy.delay = 0.15
     dlm = interface.redlock([f"{proxy.url}?socket_timeout=10"], 200, 0.02)
     with ThreadPoolExecutor() as pool:

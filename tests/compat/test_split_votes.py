@@ -11,21 +11,21 @@ from unittest import mock
 import pytest
 
 from redlock import Redlock
-from support.command import redlock_, urls
-from support.locks import PROMPT, TTL, held, occupy, patient
+from support.command import run_cli, urls
+from support.locks import HANG_TIMEOUT, TTL, held, occupy, with_long_timeout
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 in_threads_and_asyncio = pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)
 
 
 @pytest.fixture
-def count_winners(through):
+def count_winners(make_proxy):
     """Return a function that calls `lock(servers)` once per running server, and lets each call win only that one."""
 
     def count(lock, servers, down=()):
-        routes = [[through(server) for server in servers] for _ in servers]
+        routes = [[make_proxy(server) for server in servers] for _ in servers]
         proxies = [proxy for route in routes for proxy in route]
 
         def allow(sets):
@@ -39,8 +39,8 @@ def count_winners(through):
 
         allow(0)
         with ThreadPoolExecutor(len(routes)) as pool:
-            calls = [pool.submit(lock, [patient(each) for each in [*route, *down]]) for route in routes]
-            wait_until(lambda: all(proxy.sets for proxy in proxies), PROMPT)
+            calls = [pool.submit(lock, [with_long_timeout(each) for each in [*route, *down]]) for route in routes]
+            wait_until(lambda: all(proxy.sets for proxy in proxies), HANG_TIMEOUT)
             for zone, route in enumerate(routes):
                 route[zone].allowed_sets = 1
             wait_until(lambda: all(held(servers)))
@@ -83,16 +83,16 @@ def test_custom_asyncio_clients_have_one_winner(interface, servers, count_winner
 
 def test_cli_has_one_winner(servers, count_winners):
     def lock(route):
-        code, _, _ = redlock_(*urls(route), "lock", "r", "60s", "--retry-count=0")
+        code, _, _ = run_cli(*urls(route), "lock", "r", "60s", "--retry-count=0")
         return code == 0
 
     assert count_winners(lock, servers) == 1
 
 
 @in_threads_and_asyncio
-def test_held_lock_costs_one_round_per_attempt(interface, servers, through):
-    proxies = [through(server) for server in servers]
-    dlm = interface.manager(map(patient, proxies), 3)
+def test_held_lock_costs_one_round_per_attempt(interface, servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
+    dlm = interface.manager(map(with_long_timeout, proxies), 3)
     occupy(servers)
     assert dlm.lock("r", TTL) is False
     assert max(proxy.sets for proxy in proxies) <= 3
@@ -104,7 +104,7 @@ def test_hooks_count_attempts_instead_of_rounds(interface, masters):
     occupy(servers[:1], "a")
     occupy(servers[1:], "c")
     calls = []
-    dlm = interface.manager(map(patient, servers), 3)
+    dlm = interface.manager(map(with_long_timeout, servers), 3)
     dlm.hooks = [lambda call: contextlib.nullcontext(calls.append(call))]
     assert [dlm.lock("a", TTL), dlm.lock("c", TTL)] == [False, False]
     assert [call.attempts for call in calls] == [3, 3]

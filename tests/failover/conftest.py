@@ -9,15 +9,15 @@ import subprocess
 import pytest
 
 from redlock import Redlock
-from support.locks import PROMPT, TTL_SECONDS, take
-from support.loop import free_port
+from support.background import free_port
+from support.locks import HANG_TIMEOUT, TTL_SECONDS, take
 from support.scripted import address_of
-from support.tls import TlsFront
-from support.topology import Cluster, Watched
+from support.tls import TlsProxy
+from support.topology import Cluster, SentinelGroup
 
 
 @pytest.fixture(scope="module")
-def watched_by_kind():
+def sentinel_groups_by_kind():
     groups = {}
     yield groups
     for group in groups.values():
@@ -25,9 +25,9 @@ def watched_by_kind():
 
 
 @pytest.fixture
-def watched(watched_by_kind, kind):
+def sentinel_group(sentinel_groups_by_kind, kind):
     """A healthy master, its replica and three sentinels. The next test uses them too, so leave all of them running."""
-    group = watched_by_kind.get(kind) or watched_by_kind.setdefault(kind, Watched(kind))
+    group = sentinel_groups_by_kind.get(kind) or sentinel_groups_by_kind.setdefault(kind, SentinelGroup(kind))
     group.wait_for_calm()
     group.master.admin.flushall()
     return group
@@ -51,12 +51,12 @@ def cluster(clusters_by_kind, kind):
 
 
 @pytest.fixture
-def encrypted(authority):
+def add_tls_proxy(authority):
     """Puts TLS in front of a server."""
     fronts = []
 
     def put(server):
-        fronts.append(TlsFront(server, authority.server))
+        fronts.append(TlsProxy(server, authority.server))
         return fronts[-1]
 
     yield put
@@ -65,7 +65,7 @@ def encrypted(authority):
 
 
 @pytest.fixture
-def naming(scripted):
+def fake_sentinel(scripted):
     """Starts a scripted sentinel that always names this server as the master, even if it is not."""
 
     def start(*server):
@@ -87,7 +87,7 @@ def twemproxy(tmp_path):
         servers = f"servers:\n   - {server.host}:{server.port}:1"
         config.write_text(f"pool:\n  listen: {address}\n  redis: true\n  timeout: 300\n  {servers}\n")
         processes.append(subprocess.Popen([program, "-c", config, "-a", "127.0.0.1", "-s", str(free_port())]))
-        take(Redlock([f"redis://{address}"]), "ready", ttl=TTL_SECONDS, timeout=PROMPT, renew=False).release()
+        take(Redlock([f"redis://{address}"]), "ready", ttl=TTL_SECONDS, timeout=HANG_TIMEOUT, renew=False).release()
         return f"redis://{address}"
 
     yield start

@@ -13,13 +13,23 @@ import redis
 import valkey.asyncio
 
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_native, manager, nothing_left, patient, take
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL,
+    TTL_SECONDS,
+    held,
+    is_native,
+    manager,
+    nothing_left,
+    take,
+    with_long_timeout,
+)
 from support.loops import run
-from support.scripted import NIL, OK, Act, Late
+from support.scripted import NIL, OK, Action, DelayedReply
 from support.servers import queue_key, wait_until
 from support.topology import SERVICE, Cluster
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 PATIENT = {"retry_count": 400, "retry_delay": 0.05}  # longer than a failover, which takes some seconds, but bounded
 
@@ -33,7 +43,7 @@ def moved(server):
     return int(found.removeprefix("count=")) if isinstance(found, str) else found["count"]  # text in redis-py 5.0
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_lock_is_stored_on_slot_owner(cluster):
     dlm, other = manager([cluster]), manager(cluster.nodes[2:])
     for node in cluster.nodes:
@@ -48,7 +58,7 @@ def test_lock_is_stored_on_slot_owner(cluster):
     nothing_left(cluster.nodes)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_fence_key_shares_slot_with_lock(cluster):
     dlm, other = manager([cluster]), manager(cluster.nodes[2:])
     tokens = []
@@ -131,7 +141,7 @@ def test_semaphore_uses_permits_of_responsive_shards(interface, kind, timeout):
 def test_queue_is_on_shard_of_its_lock(cluster, names, caplog):
     owner = cluster.owner(names[0])
     others = [node for node in cluster.nodes if node is not owner]
-    dlm = manager([patient(owner)])
+    dlm = manager([with_long_timeout(owner)])
     try:
         for node in others:
             node.freeze()
@@ -157,12 +167,12 @@ def test_name_with_stray_braces_has_queue(cluster, name, caplog):
     assert "unavailable" not in caplog.text
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_waiter_does_not_duplicate_its_key_during_migration(cluster):
     """If a key exists on both nodes, MIGRATE fails with BUSYKEY, and the operator's resharding stops halfway."""
     target, source, _ = cluster.nodes
     name = cluster.key_at(source)
-    dlm = manager([patient(source)])
+    dlm = manager([with_long_timeout(source)])
 
     def refreshes():
         return target.admin.info("commandstats").get("cmdstat_zrank", {"calls": 0})["calls"]
@@ -222,7 +232,7 @@ def test_lock_follows_migrated_slot(cluster):
         assert target.get(key) == lock.key
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_locks_work_on_both_sides_of_migrating_slot(interface, cluster, timed):
     """One key stays, one has moved, and one is new. Each is on one node only, and keeps other clients out."""
     target, source, _ = cluster.nodes
@@ -256,7 +266,7 @@ def test_locks_work_on_both_sides_of_migrating_slot(interface, cluster, timed):
 def test_semaphore_with_hash_tag_works_during_migration(cluster, timed):
     target, source, _ = cluster.nodes
     tag = cluster.key_at(source)
-    semaphore = manager([cluster]).semaphore(f"{{{tag}}}", 3, timeout=0.3 if timed else PROMPT)
+    semaphore = manager([cluster]).semaphore(f"{{{tag}}}", 3, timeout=0.3 if timed else HANG_TIMEOUT)
     cluster.begin_migration(tag, target)
     try:
         for _ in range(2):
@@ -266,7 +276,7 @@ def test_semaphore_with_hash_tag_works_during_migration(cluster, timed):
         cluster.migrate(tag, source)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_rwlock_works_on_every_shard(cluster):
     """Redisson's was broken in a cluster in 2.2.4 and 3.5.5."""
     dlm, other = manager([cluster]), manager(cluster.nodes[2:])
@@ -283,7 +293,7 @@ def test_rwlock_works_on_every_shard(cluster):
         dlm.rwlock("a{b").read.acquire()
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_last_reader_releases_during_migration(cluster):
     """A script must not touch a key that it has just deleted there."""
     target, source, _ = cluster.nodes
@@ -457,9 +467,9 @@ def test_redirect_without_host_uses_same_host(scripted):
     assert target.keys == {b"r": lock.key}
 
 
-def test_redirect_is_followed_over_tls(scripted, encrypted, authority):
+def test_redirect_is_followed_over_tls(scripted, add_tls_proxy, authority):
     target = scripted()
-    seed = encrypted(redirecting(scripted, moved_to("127.0.0.1", encrypted(target).port)))
+    seed = add_tls_proxy(redirecting(scripted, moved_to("127.0.0.1", add_tls_proxy(target).port)))
     lock = Redlock([f"{seed.url}?ssl_ca_certs={authority.ca}"], 1).lock("r", TTL)
     assert target.keys == {b"r": lock.key}
 
@@ -467,11 +477,13 @@ def test_redirect_is_followed_over_tls(scripted, encrypted, authority):
 @pytest.mark.timing
 @pytest.mark.parametrize("is_known", [False, True], ids=["first call", "later call"])
 def test_cluster_url_does_not_stay_on_redis_py_fallback(
-    interface, scripted, encrypted, through, authority, caplog, is_known
+    interface, scripted, add_tls_proxy, make_proxy, authority, caplog, is_known
 ):
     """A single-node client does not follow redirects."""
     target = scripted()
-    seed = through(encrypted(redirecting(scripted, moved_to("127.0.0.1", (node := through(encrypted(target))).port))))
+    seed = make_proxy(
+        add_tls_proxy(redirecting(scripted, moved_to("127.0.0.1", (node := make_proxy(add_tls_proxy(target))).port)))
+    )
     dlm = interface.redlock([f"rediss://127.0.0.1:{seed.port}?ssl_ca_certs={authority.ca}"], 20, 0.05)
     if is_known:
         assert dlm.lock("earlier", TTL)
@@ -504,8 +516,8 @@ def test_hung_node_is_not_retried_after_clusterdown(scripted):
     dlm = Redlock([f"{owner.url}?socket_timeout=20"], 1, 0.01)
     assert dlm.lock("elsewhere", TTL)
     healthy = redirecting(scripted, b"-CLUSTERDOWN The cluster is down\r\n")
-    hanging.script = lambda command: moved_to("127.0.0.1", healthy.port) if b"r" in command.words else Act.SILENCE
-    owner.script = lambda _: Act.SILENCE
+    hanging.script = lambda command: moved_to("127.0.0.1", healthy.port) if b"r" in command.words else Action.SILENCE
+    owner.script = lambda _: Action.SILENCE
     start = time.monotonic()
     assert dlm.lock("r", TTL) is False
     assert time.monotonic() - start < 5
@@ -522,7 +534,7 @@ def test_ask_redirect_is_not_cached(scripted):
 
 @pytest.mark.timing
 def test_timed_out_set_after_ask_is_released_with_asking(scripted):
-    target = scripted(lambda command: {"ASKING": OK, "SET": Act.SILENCE}.get(command.name))
+    target = scripted(lambda command: {"ASKING": OK, "SET": Action.SILENCE}.get(command.name))
     seed = redirecting(scripted, f"-ASK 1 127.0.0.1:{target.port}\r\n".encode())
     assert Redlock([f"{seed.url}?socket_timeout=0.2"], 1).lock("r", TTL) is False
     wait_until(lambda: [command.name for command in target.commands][-3:] == ["SET", "ASKING", "EVAL"])
@@ -541,7 +553,7 @@ def test_redirect_to_dead_node_fails_lock(scripted, spawn, caplog):
 def test_redirect_is_ignored_after_round_is_decided(scripted, masters):
     """The round is over, so a late SET could leave a key behind."""
     servers, target = masters(2), scripted()
-    seed = redirecting(scripted, Late(0.2, moved_to("127.0.0.1", target.port)))
+    seed = redirecting(scripted, DelayedReply(0.2, moved_to("127.0.0.1", target.port)))
     dlm = manager([seed, *servers])
     while not seed.named("SET"):  # the seed may not be connected in time for the first lock
         dlm.unlock(dlm.lock("warm", TTL))
@@ -556,7 +568,7 @@ def test_redirect_is_ignored_after_round_is_decided(scripted, masters):
 @pytest.mark.timing
 def test_failed_round_releases_on_redirect_target(scripted):
     """The release follows the SET on the same connection, so that no key is left behind."""
-    target, held_late = scripted(), redirecting(scripted, Late(0.3, NIL))
+    target, held_late = scripted(), redirecting(scripted, DelayedReply(0.3, NIL))
     seed = scripted(lambda command: moved_to("127.0.0.1", target.port) if b"r" in command.words else None)
     assert manager([seed, held_late], retry_count=1).lock("r", TTL) is False
     about = [command for command in target.commands if b"r" in command.words]
@@ -571,7 +583,7 @@ def test_falls_back_to_seed_when_cached_node_hangs(scripted):
     seed = redirecting(scripted, moved_to("127.0.0.1", target.port))
     dlm = Redlock([seed.url], 20, 0.1)
     dlm.unlock(dlm.lock("r", TTL))
-    target.script = lambda command: Act.SILENCE if command.name == "SET" else None
+    target.script = lambda command: Action.SILENCE if command.name == "SET" else None
     seed.script = lambda _: None
     lock = dlm.lock("r", TTL)
     assert seed.keys == {b"r": lock.key}
@@ -591,14 +603,16 @@ def test_falls_back_to_seed_immediately_when_cached_node_dies(scripted):
 
 
 @pytest.mark.parametrize("library", [redis, redis.asyncio, valkey, valkey.asyncio], ids=lambda each: each.__name__)
-def test_sentinel_and_cluster_clients_get_native_connections(watched, cluster, library):
+def test_sentinel_and_cluster_clients_get_native_connections(sentinel_group, cluster, library):
     is_async = "asyncio" in library.__name__
     of_cluster = (getattr(library, "RedisCluster", None) or library.ValkeyCluster).from_url(cluster.url)
-    dlm = (AsyncRedlock if is_async else Redlock)([library.Sentinel(watched.places).master_for(SERVICE), of_cluster])
+    dlm = (AsyncRedlock if is_async else Redlock)(
+        [library.Sentinel(sentinel_group.places).master_for(SERVICE), of_cluster]
+    )
     assert is_native(dlm)
     for key in map(cluster.key_at, cluster.nodes):
         lock = run(dlm.lock(key, TTL)) if is_async else dlm.lock(key, TTL)
-        assert [watched.master.get(key), cluster.get(key)] == [lock.key] * 2
+        assert [sentinel_group.master.get(key), cluster.get(key)] == [lock.key] * 2
     if not is_async:
         of_cluster.close()
 
@@ -645,12 +659,12 @@ def test_client_of_dead_cluster_costs_one_vote(kind, masters):
 # -- all together ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
-def test_mutual_exclusion_across_mixed_master_types(cluster, watched, masters):
+@pytest.mark.all_server_kinds
+def test_mutual_exclusion_across_mixed_master_types(cluster, sentinel_group, masters):
     """The masters are a cluster, a service and a plain server. The lock's slot keeps moving through the cluster."""
     (server,) = masters(1)
     sections, inside, overlaps, entered = 25, set(), [], []
-    managers = [Redlock([cluster.url, server.url, watched.url], 1000, 0.01) for _ in range(2)]
+    managers = [Redlock([cluster.url, server.url, sentinel_group.url], 1000, 0.01) for _ in range(2)]
 
     def work(me):
         while entered.count(me) < sections or moves < 3:
@@ -677,13 +691,13 @@ def test_mutual_exclusion_across_mixed_master_types(cluster, watched, masters):
         thread.join(60)
     assert min(entered.count(0), entered.count(1)) >= sections
     assert overlaps == []
-    nothing_left([server, watched.master, *cluster.nodes])
+    nothing_left([server, sentinel_group.master, *cluster.nodes])
 
 
 # -- waiting -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("place", ["watched", "cluster"])
+@pytest.mark.parametrize("place", ["sentinel_group", "cluster"])
 def test_waiters_are_served_in_order(request, place, timed):
     places, order = [request.getfixturevalue(place)], []
     lock = manager(places).lock("r", TTL)

@@ -9,10 +9,10 @@ import sys
 import pytest
 
 from compat.test_differential import redlock_py  # noqa: F401 - a fixture
-from support.locks import PROMPT, nothing_left
+from support.locks import HANG_TIMEOUT, nothing_left
 from support.topology import Cluster
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 # Reads one call per line, and replies with one line. Uses only the redlock-py API.
 WORKER = """
@@ -111,7 +111,7 @@ def test_release_after_key_moves_during_migration(start_worker, cluster):
     assert target.keys() == {name.encode()}
     assert not worker("lock", name)
     worker("unlock", name)
-    nothing_left(cluster.nodes, PROMPT)
+    nothing_left(cluster.nodes, HANG_TIMEOUT)
     cluster.migrate(name, target)
     assert worker("lock", name)
 
@@ -130,7 +130,7 @@ def test_migrating_slot_grants_only_free_locks(start_worker, cluster):
     assert [worker("lock", old), worker("lock", new)] == [False, False]
     worker("unlock", old)
     worker("unlock", new)
-    nothing_left(cluster.nodes, PROMPT)
+    nothing_left(cluster.nodes, HANG_TIMEOUT)
 
 
 def replace_all_nodes(cluster):
@@ -149,18 +149,18 @@ def test_threads_acquire_after_all_nodes_are_replaced(start_worker, cluster):
     for _ in replace_all_nodes(cluster):
         assert worker("count_failures", names(10)) == 0
     assert worker("count_failures", names(160), 8) == 0
-    nothing_left(cluster.nodes, PROMPT)
+    nothing_left(cluster.nodes, HANG_TIMEOUT)
 
 
 @pytest.mark.slow
 def test_idle_manager_acquires_after_all_nodes_are_replaced(start_worker, cluster):
     worker = start_worker(cluster.nodes[0])
     assert worker("count_failures", names(10)) == 0
-    nothing_left(cluster.nodes, PROMPT)
+    nothing_left(cluster.nodes, HANG_TIMEOUT)
     for _ in replace_all_nodes(cluster):
         worker("read", names(10))
     assert worker("count_failures", names(10), 8) == 0
-    nothing_left(cluster.nodes, PROMPT)
+    nothing_left(cluster.nodes, HANG_TIMEOUT)
 
 
 @pytest.mark.slow
@@ -169,19 +169,19 @@ def test_first_attempt_succeeds_after_node_removal(start_worker, cluster):
     worker = start_worker(removed, attempts=1)
     everywhere = [cluster.key_at(node) for node in cluster.nodes]
     assert worker("count_failures", everywhere) == 0
-    nothing_left(cluster.nodes, PROMPT)
+    nothing_left(cluster.nodes, HANG_TIMEOUT)
     cluster.remove_node(removed, successor)
     assert worker("count_failures", everywhere * 3) == 0
-    nothing_left(cluster.nodes, PROMPT)
+    nothing_left(cluster.nodes, HANG_TIMEOUT)
 
 
 @pytest.mark.slow
-def test_threads_acquire_within_max_connections(start_worker, spawn, through):
+def test_threads_acquire_within_max_connections(start_worker, spawn, make_proxy):
     """The server has room only for the pool and the test, so it counts each additional connection, however brief."""
     server = spawn()
     server.admin.config_set("maxclients", 4 + 1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     proxy.delay = 0.001
     failed = start_worker(proxy, max_connections=4)("count_failures", names(640), 32)
     assert {"locks": failed, "connections": server.info("rejected_connections")} == {"locks": 0, "connections": 0}
-    nothing_left([server], PROMPT)
+    nothing_left([server], HANG_TIMEOUT)

@@ -14,11 +14,11 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, Redlock
-from support.locks import PROMPT, occupy, take
+from support.locks import HANG_TIMEOUT, occupy, take
 from support.programs import Program
 from support.servers import wait_until
 
-pytestmark = [pytest.mark.once, pytest.mark.timing]
+pytestmark = [pytest.mark.one_python, pytest.mark.timing]
 
 WITH_TRACKING = ["one server", "three servers", "Sentinel", "Cluster"]
 TWEMPROXY = pytest.param("twemproxy", marks=[pytest.mark.check, pytest.mark.linux("twemproxy")])
@@ -39,7 +39,7 @@ def urls(request, masters):
     """The URLs of one deployment. Each ends in ``?`` or ``&``, so that a test can append an option."""
     match request.param:
         case "Sentinel":
-            urls = [request.getfixturevalue("watched").url]
+            urls = [request.getfixturevalue("sentinel_group").url]
         case "Cluster":
             urls = [request.getfixturevalue("cluster").url]
         case "twemproxy":
@@ -148,9 +148,9 @@ def test_semaphore_and_rwlock_callers_do_not_starve(urls, callers):
     with ThreadPoolExecutor(len(callers)) as threads:
         loops = threads.map(loop, range(len(callers)))
         try:
-            wait_until(lambda: len(turns) == len(callers), PROMPT)
+            wait_until(lambda: len(turns) == len(callers), HANG_TIMEOUT)
             turns.clear()
-            wait_until(lambda: turns.total() >= 40 * len(callers), 4 * PROMPT)
+            wait_until(lambda: turns.total() >= 40 * len(callers), 4 * HANG_TIMEOUT)
         finally:
             done.set()
         list(loops)
@@ -164,7 +164,7 @@ def test_waiters_poll_while_queue_slot_migrates(cluster, caplog):
     occupy([source], ttl=1500)
 
     def use(number):
-        take(Redlock(separate([f"{cluster.url}?"], number)), timeout=PROMPT).release()
+        take(Redlock(separate([f"{cluster.url}?"], number)), timeout=HANG_TIMEOUT).release()
 
     with ThreadPoolExecutor(4) as threads:
         waiters = [threads.submit(use, number) for number in range(2)]

@@ -10,11 +10,11 @@ import pytest
 
 from redlock import QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, refusal, take
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, assert_refused, held, take
 from support.servers import wait_until
 from support.topology import replicate
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 MIN_UPTIME = 3  # seconds of uptime: longer than the short guard times in these tests
 
@@ -28,7 +28,7 @@ def age(servers):
     wait_until(lambda: all(server.info("uptime_in_seconds") >= MIN_UPTIME for server in servers))
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_recently_started_masters_are_quarantined(masters):
     servers = masters(3)
     holder = guarded(servers, 86_400)
@@ -41,7 +41,7 @@ def test_recently_started_masters_are_quarantined(masters):
 
 
 @pytest.mark.timing
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_restarted_master_votes_again_after_quarantine(spawn):
     server = spawn()
     dlm = guarded([server], 1)
@@ -64,7 +64,7 @@ def test_minority_restart_is_tolerated_and_logged_once(spawn, caplog):
     votes = []
     for _ in range(20):
         dlm.quorum = 3
-        votes += [vote for _, vote in refusal(dlm, "b", ttl=0.5, timeout=0, renew=False).servers]
+        votes += [vote for _, vote in assert_refused(dlm, "b", ttl=0.5, timeout=0, renew=False).servers]
     assert "quarantined by restart_guard: the server restarted and may have lost locks" in map(str, votes)
     assert guarded(servers, 1).lock("c", 500)
     records = [record for record in caplog.records if "the server restarted" in record.getMessage()]
@@ -123,7 +123,7 @@ def test_promoted_replica_is_quarantined(spawn):
     begin = time.monotonic()
     assert dlm.lock("c", 1000) is False
     wait_until(lambda: dlm.lock("d", 1000), what="a vote")
-    assert time.monotonic() - begin < PROMPT
+    assert time.monotonic() - begin < HANG_TIMEOUT
 
 
 def lock_in_new_process(url, name):
@@ -132,7 +132,7 @@ def lock_in_new_process(url, name):
 
 
 @pytest.mark.slow
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_new_processes_share_failover_time(spawn):
     old, new = spawn(aof=True), spawn(aof=True)
     assert lock_in_new_process(old.url, "r")
@@ -187,7 +187,7 @@ def test_quarantine_is_per_process_if_acl_denies_marker(spawn):
     server.admin.replicaof("NO", "ONE")
     server.admin.acl_setuser("app", enabled=True, nopass=True, keys=["lock:*"], commands=["+@all"])
     url = server.url.replace("//", "//app:any@")
-    assert Redlock([url], restart_guard=1.5).mutex("lock:a", ttl=1, renew=False).acquire(timeout=PROMPT)
+    assert Redlock([url], restart_guard=1.5).mutex("lock:a", ttl=1, renew=False).acquire(timeout=HANG_TIMEOUT)
     assert not lock_in_new_process(url, "lock:b")
 
 
@@ -196,7 +196,7 @@ def test_uptime_rounding_does_not_shorten_quarantine(spawn):
     time.sleep((0.7 - time.time()) % 1)
     begin, server = time.monotonic(), spawn()
     wait_until(lambda: server.info("uptime_in_seconds") >= 1)
-    assert guarded([server], 0.9).mutex("r", ttl=0.9, renew=False).acquire(timeout=PROMPT)
+    assert guarded([server], 0.9).mutex("r", ttl=0.9, renew=False).acquire(timeout=HANG_TIMEOUT)
     assert time.monotonic() - begin > 0.9
 
 

@@ -8,14 +8,14 @@ import contextlib
 import pytest
 
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, QuorumUnavailable, Redlock
-from support.command import redlock_
-from support.locks import PROMPT, TTL, TTL_SECONDS, atake, occupy, take
+from support.command import run_cli
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, atake, occupy, take
 from support.proxy import Mode
-from support.scripted import NIL, Act
+from support.scripted import NIL, Action
 from support.servers import wait_until
 from support.topology import replicate
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 TOO_FEW = "too few replicas: 0 acknowledged the lock, but min_replicas is 1"
 
@@ -31,13 +31,13 @@ def manager(*places):
     return Redlock([place.url for place in places], min_replicas=1)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("fencing", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_grant_requires_replica_ack(pair, interface, fencing):
     master, replica = pair
 
     dlm = interface.manager([master], min_replicas=1)
-    mutex = dlm.mutex("a", ttl=TTL_SECONDS, timeout=PROMPT, fencing=fencing, renew=False)
+    mutex = dlm.mutex("a", ttl=TTL_SECONDS, timeout=HANG_TIMEOUT, fencing=fencing, renew=False)
     mutex.acquire()
     assert replica.get("a") == mutex.lease.key
     replica.freeze()
@@ -71,7 +71,7 @@ def test_renewal_requires_replica_ack(pair):
     lease = take(manager(master), "r", ttl=1.5)
     assert not lease.lost.wait(2)
     replica.freeze()
-    assert lease.lost.wait(PROMPT)
+    assert lease.lost.wait(HANG_TIMEOUT)
 
 
 @pytest.mark.timing
@@ -82,22 +82,22 @@ def test_backfilled_master_requires_replica_ack(pair, spawn):
     late.admin.delete("r")
     wait_until(lambda: late.get("r") == lease.key)
     second.kill()
-    assert lease.lost.wait(PROMPT)
+    assert lease.lost.wait(HANG_TIMEOUT)
 
 
 @pytest.mark.slow
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_cli_requires_replica_ack(pair):
     """The second extension adds no time, and has a new connection. `WAIT` would confirm it if it wrote nothing."""
     master, replica = pair
     options = ("--redis", master.url, "--min-replicas", "1")
-    code, key, _ = redlock_("lock", *options, "r", "60s")
+    code, key, _ = run_cli("lock", *options, "r", "60s")
     assert code == 0
     replica.freeze()
     for ttl in ("10m", "5m"):
-        code, _, error = redlock_("extend", *options, "r", key.strip(), ttl)
+        code, _, error = run_cli("extend", *options, "r", key.strip(), ttl)
         assert (code, TOO_FEW in error) == (3, True)
-    assert redlock_("run", *options, "other", "--", "true")[0] == 3
+    assert run_cli("run", *options, "other", "--", "true")[0] == 3
     assert master.keys() == {b"r"}
 
 
@@ -105,7 +105,7 @@ def test_grant_on_closed_connection_does_not_count(scripted):
     def script(command):
         if command.name == "SET":
             keys.append(command.words[2])
-            return NIL if keys[1:] else Act.CLOSE
+            return NIL if keys[1:] else Action.CLOSE
         if command.name == "GET":
             return b"$%d\r\n%b\r\n" % (len(keys[0]), keys[0])
         return b":1\r\n" if command.name == "WAIT" else None
@@ -128,8 +128,8 @@ def test_second_fencing_round_requires_replica_ack(scripted, replicas):
 
 
 @pytest.mark.slow
-def test_wait_is_pipelined_with_set(pair, through):
-    proxy = through(pair[0])
+def test_wait_is_pipelined_with_set(pair, make_proxy):
+    proxy = make_proxy(pair[0])
     dlm = manager(proxy)
     assert dlm.lock("a", TTL)
     proxy.forget()
@@ -157,7 +157,7 @@ def test_concurrent_renewals_share_one_wait(pair):
 
 @pytest.mark.slow
 def test_doctor_suggests_min_replicas(pair):
-    assert "min_replicas=1" in redlock_("doctor", "--read-only", pair[0].url)[1]
+    assert "min_replicas=1" in run_cli("doctor", "--read-only", pair[0].url)[1]
 
 
 def test_negative_min_replicas_is_rejected():
@@ -167,10 +167,10 @@ def test_negative_min_replicas_is_rejected():
 
 @pytest.mark.timing
 @pytest.mark.parametrize("caller", ["idle thread", "blocked loop"])
-def test_idle_session_does_not_block_renewals_on_shared_connection(pair, through, caller):
+def test_idle_session_does_not_block_renewals_on_shared_connection(pair, make_proxy, caller):
     """A failed attempt returns before its `WAIT` has a reply, and the caller's session then stops running."""
     master, _ = pair
-    proxy = through(master)
+    proxy = make_proxy(master)
     occupy([master], "taken")
 
     def stay_until_renewed(dlm, lease):

@@ -12,13 +12,13 @@ from redis.sentinel import Sentinel as RedisPySentinel
 
 from redlock import Lock, QuorumUnavailable, Redlock
 from support.interface import Interface
-from support.locks import PROMPT, TTL, held, manager
+from support.locks import HANG_TIMEOUT, TTL, held, manager
 from support.proxy import Mode
-from support.scripted import NIL, OK, Act, address_of
+from support.scripted import NIL, OK, Action, address_of
 from support.servers import Server, wait_until
-from support.topology import SERVICE, Sentinel, Watched
+from support.topology import SERVICE, Sentinel, SentinelGroup
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 PATIENT = {"retry_count": 400, "retry_delay": 0.05}  # longer than a failover, which takes some seconds, but bounded
 
@@ -30,33 +30,33 @@ def sentinel_url(*sentinels, service=SERVICE, query=""):
 # -- sentinels: master discovery ---------------------------------------------------------------------------------------
 
 
-def test_lock_is_stored_on_discovered_master(watched):
-    dlm = manager([watched])
+def test_lock_is_stored_on_discovered_master(sentinel_group):
+    dlm = manager([sentinel_group])
     lock = dlm.lock("r", TTL)
-    assert watched.master.get("r") == lock.key
-    assert manager([watched]).lock("r", TTL) is False
+    assert sentinel_group.master.get("r") == lock.key
+    assert manager([sentinel_group]).lock("r", TTL) is False
     dlm.unlock(lock)
-    assert watched.master.get("r") is None
+    assert sentinel_group.master.get("r") is None
 
 
-def test_discovery_is_lazy(naming, masters):
+def test_discovery_is_lazy(fake_sentinel, masters):
     (server,) = masters(1)
-    sentinel = naming(server)
+    sentinel = fake_sentinel(server)
     dlm = Redlock([sentinel_url(sentinel)])
     assert isinstance(dlm.servers[0], redis.Redis)
     assert sentinel.connections == 0
     assert dlm.lock("r", TTL)
 
 
-def test_servers_attribute_has_redis_py_client(watched):
-    dlm = manager([watched])
+def test_servers_attribute_has_redis_py_client(sentinel_group):
+    dlm = manager([sentinel_group])
     lock = dlm.lock("r", TTL)
     assert dlm.servers[0].get("r") == lock.key
 
 
-@pytest.mark.every_kind
-def test_master_address_is_cached(watched, through):
-    sentinel = through(watched.sentinels[0])
+@pytest.mark.all_server_kinds
+def test_master_address_is_cached(sentinel_group, make_proxy):
+    sentinel = make_proxy(sentinel_group.sentinels[0])
     dlm = Redlock([sentinel_url(sentinel)])
     assert all(dlm.lock(number, TTL) for number in range(100))
     assert sum(link.sent.count(b"SENTINEL") for link in sentinel.links) < 50
@@ -80,8 +80,8 @@ def test_grant_from_replaced_master_does_not_count(scripted, masters, sentinel_c
 
 
 @pytest.mark.slow
-def test_master_votes_only_while_a_sentinel_responds(watched, through):
-    first, second = map(through, watched.sentinels[:2])
+def test_master_votes_only_while_a_sentinel_responds(sentinel_group, make_proxy):
+    first, second = map(make_proxy, sentinel_group.sentinels[:2])
     dlm = Redlock([sentinel_url(first, second)])
     assert dlm.lock("a", TTL)
     first.mode = Mode.SWALLOW
@@ -90,49 +90,49 @@ def test_master_votes_only_while_a_sentinel_responds(watched, through):
     second.stop()
     time.sleep(0.3)
     assert dlm.lock("c", TTL) is False
-    assert watched.master.get("c") is None
+    assert sentinel_group.master.get("c") is None
 
 
-def test_sentinel_reporting_replica_is_skipped(naming, watched):
+def test_sentinel_reporting_replica_is_skipped(fake_sentinel, sentinel_group):
     """A replica must not grant locks. A sentinel names one if it missed a failover or the master's demotion."""
-    behind, right = naming(watched.replica), naming(watched.master)
+    behind, right = fake_sentinel(sentinel_group.replica), fake_sentinel(sentinel_group.master)
     lock = Redlock([sentinel_url(behind, right)], 1).lock("r", TTL)
-    assert watched.master.get("r") == lock.key
+    assert sentinel_group.master.get("r") == lock.key
     assert behind.named("SENTINEL")
 
 
-def test_lock_fails_if_all_sentinels_report_replica(naming, watched, caplog):
-    assert Redlock([sentinel_url(naming(watched.replica))], 1).lock("r", TTL) is False
+def test_lock_fails_if_all_sentinels_report_replica(fake_sentinel, sentinel_group, caplog):
+    assert Redlock([sentinel_url(fake_sentinel(sentinel_group.replica))], 1).lock("r", TTL) is False
     assert "is a replica, not a master" in caplog.text
 
 
-@pytest.mark.parametrize("fault", [Act.SILENCE, Act.CLOSE, NIL, b"-ERR no\r\n", b"*1\r\n$1\r\nx\r\n", b"*0\r\n"])
-def test_sentinel_without_usable_reply_is_skipped(scripted, naming, masters, fault):
+@pytest.mark.parametrize("fault", [Action.SILENCE, Action.CLOSE, NIL, b"-ERR no\r\n", b"*1\r\n$1\r\nx\r\n", b"*0\r\n"])
+def test_sentinel_without_usable_reply_is_skipped(scripted, fake_sentinel, masters, fault):
     (server,) = masters(1)
     bad = scripted(lambda command: fault if command.name == "SENTINEL" else None)
-    dlm = Redlock([sentinel_url(bad, naming(server))], 3, 0.02)
+    dlm = Redlock([sentinel_url(bad, fake_sentinel(server))], 3, 0.02)
     assert dlm.lock("r", TTL)
     assert bad.named("SENTINEL")
 
 
-def test_dead_sentinel_is_skipped(spawn, naming, masters):
+def test_dead_sentinel_is_skipped(spawn, fake_sentinel, masters):
     (server,) = masters(1)
     dead = spawn()
     dead.kill()
-    assert Redlock([sentinel_url(dead, naming(server))], 1).lock("r", TTL)
+    assert Redlock([sentinel_url(dead, fake_sentinel(server))], 1).lock("r", TTL)
 
 
 @pytest.mark.slow
 def test_hung_sentinels_do_not_hang_lock(masters, kind):
     """All sentinels of a service share one deadline. The other masters decide without the service."""
-    servers, watched = masters(2), Watched(kind)  # not the shared ones, which would then refuse a failover (TILT)
+    servers, watched = masters(2), SentinelGroup(kind)  # not the shared ones, which would then refuse a failover (TILT)
     try:
         for sentinel in watched.sentinels:
             sentinel.freeze()
         start = time.monotonic()
         lock = manager([watched, *servers]).lock("r", TTL)
         alone = manager([watched], retry_count=1).lock("r", TTL)
-        assert time.monotonic() - start < PROMPT
+        assert time.monotonic() - start < HANG_TIMEOUT
     finally:
         watched.stop()
     assert isinstance(lock, Lock)
@@ -149,8 +149,8 @@ def test_unusable_sentinel_reply_is_logged_with_address(scripted, caplog, reply,
     assert f"sentinel {sentinel.host}:{sentinel.port}: {text}" in caplog.text
 
 
-def test_plain_url_to_sentinel_is_rejected(watched, caplog):
-    assert manager(watched.sentinels[:1], retry_count=1).lock("r", TTL) is False
+def test_plain_url_to_sentinel_is_rejected(sentinel_group, caplog):
+    assert manager(sentinel_group.sentinels[:1], retry_count=1).lock("r", TTL) is False
     assert "is a sentinel, not a Redis server" in caplog.text
 
 
@@ -171,7 +171,7 @@ def guarded(kind):
             sentinel.stop()
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_separate_master_and_sentinel_passwords(guarded):
     master, sentinel = guarded
     place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
@@ -195,23 +195,23 @@ def test_auth_failure_is_logged_without_password(guarded, caplog, password, sent
 
 
 @pytest.mark.timing
-def test_sentinel_auth_failure_does_not_abort_wait_for_full_master(naming, scripted, spawn):
+def test_sentinel_auth_failure_does_not_abort_wait_for_full_master(fake_sentinel, scripted, spawn):
     server = spawn()
     wait_until(lambda: server.info("connected_clients") == 1)
     server.admin.config_set("maxclients", 1)
     refusing = scripted(lambda _: b"-NOAUTH Authentication required.\r\n")
     with (
         pytest.raises(QuorumUnavailable) as caught,
-        Redlock([sentinel_url(naming(server), refusing)]).mutex("r", timeout=1),
+        Redlock([sentinel_url(fake_sentinel(server), refusing)]).mutex("r", timeout=1),
     ):
         pass
     assert refusing.connections > 1
     assert "NOAUTH" not in str(caught.value)
 
 
-def test_master_credentials_are_not_sent_to_sentinels(naming, masters):
+def test_master_credentials_are_not_sent_to_sentinels(fake_sentinel, masters):
     (server,) = masters(1)
-    sentinel = naming(server)
+    sentinel = fake_sentinel(server)
     place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
     Redlock([f"redis+sentinel://user:canary-master@{place}"], 1).lock("r", TTL)
     assert sentinel.named("SENTINEL")
@@ -221,9 +221,9 @@ def test_master_credentials_are_not_sent_to_sentinels(naming, masters):
 # -- sentinels: the URL ------------------------------------------------------------------------------------------------
 
 
-def test_url_accepts_redis_py_options(naming, spawn):
+def test_url_accepts_redis_py_options(fake_sentinel, spawn):
     server = spawn(password="secret")
-    sentinel = naming(server)
+    sentinel = fake_sentinel(server)
     query = "?client_name=locks&protocol=2&socket_timeout=4.5&socket_connect_timeout=4.5&socket_keepalive=yes"
     url = f"redis+sentinel://default:secret@{sentinel.host}:{sentinel.port}/{SERVICE}/3{query}"
     dlm = Redlock([url])
@@ -233,19 +233,19 @@ def test_url_accepts_redis_py_options(naming, spawn):
     assert [(client["db"], client.get("resp", "2")) for client in ours] == [("3", "2")]
 
 
-def test_tls_applies_to_master_and_sentinels(naming, masters, encrypted, authority):
+def test_tls_applies_to_master_and_sentinels(fake_sentinel, masters, add_tls_proxy, authority):
     (server,) = masters(1)
-    master = encrypted(server)
-    sentinel = encrypted(naming(master))
+    master = add_tls_proxy(server)
+    sentinel = add_tls_proxy(fake_sentinel(master))
     url = f"rediss+sentinel://{sentinel.host}:{sentinel.port}/{SERVICE}"
     lock = Redlock([f"{url}?ssl_ca_certs={authority.ca}"]).lock("r", TTL)
     assert server.get("r") == lock.key
     assert Redlock([url], 1).lock("other", TTL) is False  # the authority is not trusted by default
 
 
-def test_log_names_service_and_sentinels(caplog, naming, spawn):
+def test_log_names_service_and_sentinels(caplog, fake_sentinel, spawn):
     server = spawn()
-    sentinel = naming(server)
+    sentinel = fake_sentinel(server)
     server.kill()
     assert Redlock([sentinel_url(sentinel, query="/2")], 1).lock("r", TTL) is False
     assert f"cannot connect to Redis at sentinel({SERVICE})@{sentinel.host}:{sentinel.port}/2: " in caplog.text
@@ -298,27 +298,31 @@ def test_duplicate_service_raises_warning():
 
 
 @pytest.mark.slow
-@pytest.mark.every_kind
-def test_idle_managers_leave_stale_writable_master(watched, through):
-    old, deaf = watched.master, through(watched.sentinels[1])
+@pytest.mark.all_server_kinds
+def test_idle_managers_leave_stale_writable_master(sentinel_group, make_proxy):
+    old, deaf = sentinel_group.master, make_proxy(sentinel_group.sentinels[1])
     with contextlib.closing(Interface("asyncio")) as in_loop:
-        releasing = Redlock([sentinel_url(watched.sentinels[2])])
-        managers = [manager([watched], retry_count=1), in_loop.manager([watched]), Redlock([sentinel_url(deaf)])]
+        releasing = Redlock([sentinel_url(sentinel_group.sentinels[2])])
+        managers = [
+            manager([sentinel_group], retry_count=1),
+            in_loop.manager([sentinel_group]),
+            Redlock([sentinel_url(deaf)]),
+        ]
         assert all(dlm.lock(number, TTL) for number, dlm in enumerate(managers))
         before = releasing.lock("before", TTL)
-        wait_until(lambda: watched.replica.get("before"))
+        wait_until(lambda: sentinel_group.replica.get("before"))
         deaf.forget()
-        watched.failover()
+        sentinel_group.failover()
         time.sleep(0.25)  # the window of a client that misses the announcement
         for number, dlm in enumerate(managers):
             lock = dlm.lock(f"r{number}", TTL)
-            assert held([watched.master, old], f"r{number}") == [lock.key, None]
+            assert held([sentinel_group.master, old], f"r{number}") == [lock.key, None]
         releasing.unlock(before)
-        assert watched.master.get("before") is None
+        assert sentinel_group.master.get("before") is None
 
 
 def test_locks_follow_failover_after_master_is_killed(kind):
-    watched = Watched(kind)
+    watched = SentinelGroup(kind)
     try:
         old, dlm = watched.master, Redlock([watched.url], **PATIENT)
         theirs = Redlock([RedisPySentinel(watched.places).master_for(SERVICE)], **PATIENT)
@@ -339,17 +343,17 @@ def test_locks_follow_failover_after_master_is_killed(kind):
 
 
 @pytest.mark.slow
-def test_failover_loses_lock_unless_other_masters_hold_it(watched, masters):
+def test_failover_loses_lock_unless_other_masters_hold_it(sentinel_group, masters):
     """Replication is asynchronous, so a promoted replica may lack the key. The test deletes it to cause this."""
     servers = masters(2)
-    alone, combined = manager([watched]), manager([watched, *servers])
+    alone, combined = manager([sentinel_group]), manager([sentinel_group, *servers])
     assert alone.lock("alone", TTL)
     combined.unlock(
         combined.lock("combined", TTL)
     )  # connects to all three masters, so that the next lock reaches all three
     assert combined.lock("combined", 10 * TTL)  # outlasts a slow failover
-    wait_until(lambda: all(server.get("combined") for server in (*servers, watched.replica)))
-    watched.failover()
-    watched.master.admin.delete("alone", "combined")
-    assert manager([watched], retry_count=1).lock("alone", TTL)  # a second holder
-    assert manager([watched, *servers], retry_count=1).lock("combined", TTL) is False
+    wait_until(lambda: all(server.get("combined") for server in (*servers, sentinel_group.replica)))
+    sentinel_group.failover()
+    sentinel_group.master.admin.delete("alone", "combined")
+    assert manager([sentinel_group], retry_count=1).lock("alone", TTL)  # a second holder
+    assert manager([sentinel_group, *servers], retry_count=1).lock("combined", TTL) is False

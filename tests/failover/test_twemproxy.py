@@ -8,9 +8,9 @@ import time
 import pytest
 
 from redlock import LockLost, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, TTL_SECONDS, nothing_left, take
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, nothing_left, take
 
-pytestmark = [pytest.mark.once, pytest.mark.check, pytest.mark.linux("twemproxy")]
+pytestmark = [pytest.mark.one_python, pytest.mark.check, pytest.mark.linux("twemproxy")]
 
 
 def test_release_reaches_restarted_backend(spawn, twemproxy):
@@ -20,14 +20,14 @@ def test_release_reaches_restarted_backend(spawn, twemproxy):
     server.kill()
     dlm.unlock(lock)
     server.start()
-    nothing_left([server], PROMPT)
+    nothing_left([server], HANG_TIMEOUT)
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["timeout", "close", "reset"])
-def test_dropped_release_is_resent(spawn, through, twemproxy, fault):
+def test_dropped_release_is_resent(spawn, make_proxy, twemproxy, fault):
     server = spawn()
-    network = through(server)
+    network = make_proxy(server)
     dlm = Redlock([twemproxy(network)])
     lock = dlm.lock("r", TTL)
     network.forget()
@@ -35,7 +35,7 @@ def test_dropped_release_is_resent(spawn, through, twemproxy, fault):
     cut.start()
     dlm.unlock(lock)
     cut.join()
-    nothing_left([server], PROMPT)
+    nothing_left([server], HANG_TIMEOUT)
 
 
 @pytest.mark.timing
@@ -48,7 +48,7 @@ def test_backend_stall_on_release_does_not_lose_lease(spawn, twemproxy, stall):
         (thaw := threading.Timer(stall, server.thaw)).start()
     thaw.join()
     assert not lease.lost
-    nothing_left([server], PROMPT)
+    nothing_left([server], HANG_TIMEOUT)
 
 
 @pytest.mark.timing

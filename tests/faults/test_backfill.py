@@ -10,12 +10,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import Redlock
-from support.locks import TTL, TTL_SECONDS, amanager, held, manager, nothing_left, patient, take, warm
+from support.locks import TTL, TTL_SECONDS, amanager, held, manager, nothing_left, take, warm, with_long_timeout
 from support.programs import run
 from support.proxy import Mode
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 
 def stays_free(server, seconds=0.4):
@@ -33,7 +33,7 @@ def lock_everywhere(dlm, servers):
     return lock
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_backfill_to_resumed_master(servers, timed):
     dlm = manager(servers)
     servers[2].freeze()
@@ -48,7 +48,7 @@ def test_backfill_to_resumed_master(servers, timed):
     nothing_left(servers)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_backfill_to_restarted_master(servers):
     servers[1].kill()
     dlm = manager(servers)
@@ -60,8 +60,8 @@ def test_backfill_to_restarted_master(servers):
 
 
 @pytest.mark.timing
-def test_backfill_after_foreign_lock_expires(servers, through):
-    proxies = [through(server) for server in servers]
+def test_backfill_after_foreign_lock_expires(servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
     proxies[1].delay = proxies[2].delay = 0.1  # so that the refusal comes before the quorum
@@ -106,7 +106,7 @@ def test_no_backfill_after_release(servers):
 
 
 @pytest.mark.slow
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_no_backfill_after_release_by_other_process(servers):
     servers[2].kill()
     lock = manager(servers).lock("r", TTL)
@@ -142,9 +142,9 @@ def test_grant_is_ignored_once_release_is_sent(scripted):
     assert asyncio.run(main()) == [False, False]
 
 
-def test_extend_backfills_lost_key(servers, through):
-    proxies = [through(server) for server in servers]
-    dlm = manager(map(patient, proxies))
+def test_extend_backfills_lost_key(servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
+    dlm = manager(map(with_long_timeout, proxies))
     warm(dlm, servers)
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         wait_until(lambda: held(servers) == [lease.key] * 3)
@@ -155,7 +155,7 @@ def test_extend_backfills_lost_key(servers, through):
     nothing_left(servers)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_release_reaches_resumed_master(servers):
     dlm = manager(servers)
     warm(dlm, servers)
@@ -166,9 +166,9 @@ def test_release_reaches_resumed_master(servers):
     nothing_left(servers)
 
 
-def test_lost_release_is_resent(servers, through):
+def test_lost_release_is_resent(servers, make_proxy):
     """A NAT may drop an idle connection. Then nothing comes back, not even an error."""
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
     lock = lock_everywhere(dlm, servers)
@@ -206,9 +206,9 @@ def test_locks_sharing_a_value_are_independent(servers):
     assert servers[2].get("one") is None
 
 
-def test_failed_attempt_is_released_after_reconnect(servers, through):
+def test_failed_attempt_is_released_after_reconnect(servers, make_proxy):
     """The connections broke after the locks were set, and could not be restored immediately."""
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies, retry_count=1)
     warm(dlm, servers)
     for proxy in proxies:
@@ -234,7 +234,7 @@ def commands(server, *names):
 
 
 @pytest.mark.timing
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_backfill_rate_is_bounded(servers):
     """Each extension finds that this master does not have the lock."""
     dlm = manager(servers)
@@ -251,7 +251,7 @@ def test_backfill_rate_is_bounded(servers):
 
 
 @pytest.mark.timing
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_rejected_releases_are_retried_sequentially(servers):
     dlm = manager(servers)
     names = [f"r{number}" for number in range(50)]
@@ -278,7 +278,7 @@ TRANSIENT_ERRORS = {
 }
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("error", TRANSIENT_ERRORS)
 def test_release_is_retried_after_transient_error(servers, error):
     begin, end = TRANSIENT_ERRORS[error]

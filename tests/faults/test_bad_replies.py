@@ -7,11 +7,11 @@ import time
 import pytest
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, TTL_SECONDS, manager, take
-from support.scripted import NIL, OK, PUSH, Act, Late
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, manager, take
+from support.scripted import NIL, OK, PUSH, Action, DelayedReply
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 ERRORS = {
     "LOADING": b"-LOADING Redis is loading the dataset in memory\r\n",
@@ -71,7 +71,7 @@ def prompt(call):
     """Return the result of a call that must not hang."""
     start = time.monotonic()
     result = call()
-    assert time.monotonic() - start < PROMPT
+    assert time.monotonic() - start < HANG_TIMEOUT
     return result
 
 
@@ -143,7 +143,7 @@ def test_minority_garbage_is_outvoted(scripted, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("act", [Act.CLOSE, Act.RESET, Act.SILENCE])
+@pytest.mark.parametrize("act", [Action.CLOSE, Action.RESET, Action.SILENCE])
 def test_disconnect_or_timeout_is_not_a_vote(scripted, act):
     server = scripted(always("SET", act))
     assert prompt(lambda: manager([server]).lock("r", TTL)) is False
@@ -168,7 +168,7 @@ HELLO_ERRORS = {
     "not allowed": b"-ERR command not allowed\r\n",
     "not support": b"-ERR hello: not support\r\n",
     "no protocol": b"-NOPROTO unsupported protocol version\r\n",
-    "close": Act.CLOSE,
+    "close": Action.CLOSE,
 }
 
 
@@ -190,8 +190,8 @@ def test_fallback_if_hello_is_rejected(scripted, name, query):
     assert serves(scripted(always("HELLO", HELLO_ERRORS[name])), query)
 
 
-@pytest.mark.parametrize("reply", [b"-ERR wrong number of keys\r\n", Act.CLOSE])
-@pytest.mark.parametrize("hello", [None, Act.CLOSE, HELLO_ERRORS["unsupported"]])
+@pytest.mark.parametrize("reply", [b"-ERR wrong number of keys\r\n", Action.CLOSE])
+@pytest.mark.parametrize("hello", [None, Action.CLOSE, HELLO_ERRORS["unsupported"]])
 def test_eval_permission_is_assumed_if_probe_fails(scripted, reply, hello):
     server = scripted(
         lambda command: (
@@ -204,7 +204,7 @@ def test_eval_permission_is_assumed_if_probe_fails(scripted, reply, hello):
 def test_proxy_disconnecting_on_unsupported_commands(scripted):
     def script(command):
         passes = command.name in {"SET", "GET", "PING", "EVALSHA"} or command.words[2:3] == (b"1",)
-        return None if passes else Act.CLOSE
+        return None if passes else Action.CLOSE
 
     server = scripted(script)
     assert serves(server)
@@ -236,14 +236,16 @@ def test_auth_is_retried_without_username(scripted):
 
 
 def test_restart_guard_requires_info(scripted):
-    server = scripted(lambda command: Act.CLOSE if command.name in {"HELLO", "INFO"} else None)
+    server = scripted(lambda command: Action.CLOSE if command.name in {"HELLO", "INFO"} else None)
     dlm = Redlock([server.url], 1, restart_guard=True)
     assert prompt(lambda: dlm.lock("r", TTL)) is False
     assert server.keys == {}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("reply", [*ERRORS.values(), *NOT_OK.values(), b"*3\r\n:1\r\n:2\r\n", Act.CLOSE, Act.SILENCE])
+@pytest.mark.parametrize(
+    "reply", [*ERRORS.values(), *NOT_OK.values(), b"*3\r\n:1\r\n:2\r\n", Action.CLOSE, Action.SILENCE]
+)
 def test_unlock_does_not_raise_for_any_reply(scripted, reply):
     server = scripted(lambda command: reply if command.name in {"EVAL", "EVALSHA"} else None)
     dlm = manager([server])
@@ -298,7 +300,9 @@ def test_each_attempt_has_unique_lock_value(scripted):
     assert len(keys) == len(set(keys)) == 5
 
 
-@pytest.mark.parametrize("reply", [Act.SILENCE, ERRORS["BUSY"], pytest.param(Late(0.7, OK), marks=pytest.mark.timing)])
+@pytest.mark.parametrize(
+    "reply", [Action.SILENCE, ERRORS["BUSY"], pytest.param(DelayedReply(0.7, OK), marks=pytest.mark.timing)]
+)
 def test_uncertain_set_is_released_on_same_connection(scripted, reply):
     """A release on another connection can overtake its SET. On the same connection it cannot."""
     servers = [scripted(always("SET", reply)), scripted(always("SET", reply)), scripted()]
@@ -365,11 +369,11 @@ def test_late_reply_does_not_desync_connection(scripted, protocol, between):
     def script(command):
         if command.words[:2] == (b"SET", b"FIRST"):
             pending.add(command.connection)
-            return Act.SILENCE
+            return Action.SILENCE
         reply = NIL if command.name == "SET" else server._store.answer(command)
         if command.connection in pending:  # the next command shows that FIRST has timed out
             pending.remove(command.connection)
-            return [Late(0.3, between + OK), reply]
+            return [DelayedReply(0.3, between + OK), reply]
         return reply
 
     server = scripted(script)
@@ -384,7 +388,9 @@ def test_late_reply_does_not_desync_connection(scripted, protocol, between):
 @pytest.mark.slow
 def test_late_release_reply_is_not_a_grant(scripted):
     """The reply to a release is late, and the next SET is refused."""
-    server = scripted(lambda command: {"EVAL": Late(0.7, OK), "EVALSHA": Late(0.7, OK), "SET": NIL}.get(command.name))
+    server = scripted(
+        lambda command: {"EVAL": DelayedReply(0.7, OK), "EVALSHA": DelayedReply(0.7, OK), "SET": NIL}.get(command.name)
+    )
     dlm = manager([server], retry_count=1)
     prompt(lambda: dlm.unlock(Lock(0, "r", b"k" * 22)))
     for _ in range(3):
@@ -455,7 +461,7 @@ def test_set_is_not_resent_after_connection_reset(scripted):
         if command.name == "SET" and not executed:
             executed.append(command)
             server._store.answer(command)
-            return Act.RESET
+            return Action.RESET
         return None
 
     server.script = script
@@ -469,7 +475,7 @@ def test_set_is_not_resent_after_connection_reset(scripted):
 
 def test_slow_handshake_reduces_validity(scripted):
     """The client must complete the handshake before it can send the SET."""
-    server = scripted(lambda command: Late(0.2, OK) if command.name == "SELECT" else None)
+    server = scripted(lambda command: DelayedReply(0.2, OK) if command.name == "SELECT" else None)
     lock = Redlock([f"{server.url}/1"], 1).lock("r", TTL)
     assert lock
     assert lock.validity <= TTL - 200 - (TTL // 100 + 2)
@@ -478,7 +484,7 @@ def test_slow_handshake_reduces_validity(scripted):
 @pytest.mark.slow
 def test_deadline_is_per_round(scripted):
     """Five unresponsive masters take as much time as one."""
-    servers = [scripted(always("SET", Act.SILENCE)) for _ in range(5)]
+    servers = [scripted(always("SET", Action.SILENCE)) for _ in range(5)]
     assert prompt(lambda: manager(servers).lock("r", TTL)) is False
 
 

@@ -9,8 +9,8 @@ from chaos.random_faults import PERMITS, Chaos, overlapping_writes
 
 
 @pytest.mark.slow
-@pytest.mark.once
-@pytest.mark.usefixtures("_rig")
+@pytest.mark.one_python
+@pytest.mark.usefixtures("_background_loop")
 def test_no_lost_updates(record_property):
     """Stale writes by holders that were paused for too long do not count: only fencing can prevent them."""
     for seconds in (12, 24, 48):  # on a busy machine, a short run ends before the workers have done enough

@@ -11,10 +11,10 @@ import redis.asyncio
 
 from redlock import AsyncRedlock, Lock
 from support.clients import also_through_delegates
-from support.locks import TTL, held, manager, nothing_left, patient, warm
+from support.locks import TTL, held, manager, nothing_left, warm, with_long_timeout
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 KEY = b"host:1"
 
@@ -48,9 +48,9 @@ def test_failed_attempt_does_not_release_holder(interface, delegates, servers):
 
 
 @pytest.mark.timing
-def test_extend_reaches_server_with_grant_in_flight(servers, through):
-    proxy = through(servers[2])
-    dlm = connected([*servers[:2], patient(proxy)], servers)
+def test_extend_reaches_server_with_grant_in_flight(servers, make_proxy):
+    proxy = make_proxy(servers[2])
+    dlm = connected([*servers[:2], with_long_timeout(proxy)], servers)
     proxy.delay = 0.3
     lock = dlm.extend(dlm.lock("r", 2000), TTL)
     time.sleep(2)
@@ -82,9 +82,9 @@ def test_duplicate_lock_value_warns_once(masters, caplog):
 
 
 @pytest.mark.parametrize("is_free", [True, False])
-def test_grant_arriving_after_release_is_released(servers, through, is_free):
-    proxy = through(servers[2])
-    dlm = manager([*servers[:2], patient(proxy)])
+def test_grant_arriving_after_release_is_released(servers, make_proxy, is_free):
+    proxy = make_proxy(servers[2])
+    dlm = manager([*servers[:2], with_long_timeout(proxy)])
     warm(dlm, servers)
     for server in [] if is_free else servers[:2]:
         server.admin.set("r", "another", px=TTL)
@@ -102,12 +102,12 @@ class CustomClient(redis.asyncio.Redis):
 
 
 @pytest.mark.parametrize("is_native", [True, False])
-def test_cancelled_attempt_releases_grant(masters, through, is_native):
+def test_cancelled_attempt_releases_grant(masters, make_proxy, is_native):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
 
     async def main():
-        url = patient(proxy).url
+        url = with_long_timeout(proxy).url
         async with CustomClient.from_url(url) as client, AsyncRedlock([url if is_native else client]) as dlm:
             with_fixed_value(dlm)
             await dlm.unlock(await dlm.lock("r", TTL))
@@ -136,9 +136,9 @@ def test_unlock_after_manual_pexpire(interface, delegates, masters):
     assert not server.get("r")
 
 
-def test_failed_release_is_not_retried(masters, through):
+def test_failed_release_is_not_retried(masters, make_proxy):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     dlm = connected([proxy], [server])
     lock = dlm.lock("r", TTL)
     proxy.stop()

@@ -11,14 +11,14 @@ from redlock import Redlock
 from support.locks import occupy, take
 from support.servers import wait_until
 
-pytestmark = [pytest.mark.once, pytest.mark.timing]
+pytestmark = [pytest.mark.one_python, pytest.mark.timing]
 
 
 @pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)
 @pytest.mark.parametrize("query", ["", "?socket_timeout=10"])
-def test_leases_survive_loss_of_busy_connection(interface, masters, through, query):
+def test_leases_survive_loss_of_busy_connection(interface, masters, make_proxy, query):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     url = proxy.url + query
     dlm = interface.redlock([url])
     leases = [
@@ -40,9 +40,9 @@ def test_leases_survive_loss_of_busy_connection(interface, masters, through, que
 
 
 @pytest.mark.parametrize("limit", [1, 3, 100])
-def test_hung_server_gets_few_new_connections(masters, through, limit):
+def test_hung_server_gets_few_new_connections(masters, make_proxy, limit):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     dlm = Redlock([f"{proxy.url}?max_connections={limit}"])
     leases = [take(dlm, number, ttl=9 + number / 20) for number in range(50)]
     wait_until(lambda: dlm.stats().extended)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import random
 import threading
@@ -13,12 +14,23 @@ import pytest
 import redis
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_held, manager, nothing_left, patient, take, warm
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL,
+    TTL_SECONDS,
+    held,
+    is_held,
+    manager,
+    nothing_left,
+    take,
+    warm,
+    with_long_timeout,
+)
 from support.proxy import Mode, syn_black_hole
-from support.scripted import Late
+from support.scripted import DelayedReply
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 SIZES = [1, pytest.param(2, marks=pytest.mark.slow), 3, pytest.param(5, marks=pytest.mark.slow)]
 
@@ -28,20 +40,15 @@ def minority(count: int) -> int:
     return count - (count // 2 + 1)
 
 
-class Stopwatch:
-    """Fails if its block takes as long as a hang would."""
-
-    def __enter__(self):
-        self._start = time.monotonic()
-        return self
-
-    def __exit__(self, kind, error, trace):
-        self.seconds = time.monotonic() - self._start
-        if kind is None:
-            assert self.seconds < PROMPT
+@contextlib.contextmanager
+def assert_no_hang():
+    """Fail if the block takes as long as a hang would."""
+    start = time.monotonic()
+    yield
+    assert time.monotonic() - start < HANG_TIMEOUT
 
 
-def stays_free(servers, resource="r", seconds=0.3):
+def assert_stays_free(servers, resource="r", seconds=0.3):
     """Assert that no key appears under ``resource`` while delayed requests arrive."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
@@ -51,7 +58,7 @@ def stays_free(servers, resource="r", seconds=0.3):
 
 def short_lock(dlm, ttl):
     """Acquire a lock with a short TTL, retrying if a stall of the machine uses up its validity."""
-    end = time.monotonic() + PROMPT
+    end = time.monotonic() + HANG_TIMEOUT
     while not (lock := dlm.lock("r", ttl)):
         assert time.monotonic() < end
     return lock
@@ -60,7 +67,7 @@ def short_lock(dlm, ttl):
 # -- healthy -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("count", SIZES)
 def test_lock_and_unlock_reach_every_master(masters, count):
     servers = masters(count)
@@ -74,7 +81,7 @@ def test_lock_and_unlock_reach_every_master(masters, count):
     nothing_left(servers)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("count", SIZES)
 def test_contended_lock_returns_false(masters, count):
     servers = masters(count)
@@ -86,7 +93,7 @@ def test_contended_lock_returns_false(masters, count):
     assert other.lock("r", TTL)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("count", SIZES)
 def test_stale_unlock_keeps_next_holders_key(masters, count):
     """The first holder's lock expires, a second client acquires it, and then the first one unlocks."""
@@ -156,7 +163,7 @@ def test_dead_minority_is_tolerated(masters, count, when, caplog):
         dlm.unlock(dlm.lock("r", TTL))
     for server in servers[: minority(count)]:
         server.kill()
-    with Stopwatch():
+    with assert_no_hang():
         locks = []
         for _ in range(20):
             lock = dlm.lock("r", TTL)
@@ -175,7 +182,7 @@ def test_dead_majority_fails_and_leaves_no_key(masters, count, caplog):
     dead, alive = servers[: count - minority(count)], servers[count - minority(count) :]
     for server in dead:
         server.kill()
-    with Stopwatch():
+    with assert_no_hang():
         assert dlm.lock("r", TTL) is False
         assert dlm.unlock(Lock(0, "r", b"k" * 22)) is None
     nothing_left(alive)
@@ -192,7 +199,7 @@ def test_two_masters_are_both_required(masters):
     wait_until(lambda: servers[0].keys() == {b"r"}, 2)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_no_retry_needed_after_restart(masters, count):
     servers = masters(count)
@@ -260,12 +267,12 @@ def test_restarted_master_is_used_again(masters):
 @pytest.mark.parametrize("when", ["cold", "warm"])
 def test_hung_minority_does_not_delay_locks(masters, count, when):
     servers = masters(count)
-    dlm = manager(map(patient, servers), retry_count=1)
+    dlm = manager(map(with_long_timeout, servers), retry_count=1)
     if when == "warm":
         dlm.unlock(dlm.lock("r", TTL))
     for server in servers[: minority(count)]:
         server.freeze()
-    with Stopwatch():
+    with assert_no_hang():
         for _ in range(100):  # this would take minutes if each iteration waited for one deadline
             lock = dlm.lock("r", TTL)
             assert lock
@@ -283,9 +290,9 @@ def test_lock_times_out_if_all_masters_hang(masters, count, when):
         dlm.unlock(dlm.lock("r", TTL))
     for server in servers:
         server.freeze()
-    with Stopwatch():
+    with assert_no_hang():
         assert dlm.lock("r", TTL) is False
-    with Stopwatch():
+    with assert_no_hang():
         dlm.unlock(Lock(0, "r", b"k" * 22))
 
 
@@ -342,7 +349,7 @@ def test_threads_recover_after_hung_masters_resume(masters):
 
 
 @pytest.mark.slow
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("when", ["cold", "warm"])
 def test_failed_lock_leaves_no_key_on_hung_masters(masters, count, when):
@@ -358,11 +365,11 @@ def test_failed_lock_leaves_no_key_on_hung_masters(masters, count, when):
     for server in hung:
         server.thaw()
     nothing_left(servers)
-    stays_free(servers)
+    assert_stays_free(servers)
     assert dlm.lock("r", TTL)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_unlock_leaves_no_key_on_hung_master(masters):
     """The other two masters granted the lock."""
     servers = masters(3)
@@ -374,7 +381,7 @@ def test_unlock_leaves_no_key_on_hung_master(masters):
     dlm.unlock(lock)
     servers[0].thaw()
     nothing_left(servers)
-    stays_free(servers)
+    assert_stays_free(servers)
 
 
 @pytest.mark.slow
@@ -388,7 +395,7 @@ def test_collected_manager_leaves_no_key_on_hung_master(masters):
     del dlm
     servers[0].thaw()
     nothing_left(servers)
-    stays_free(servers)
+    assert_stays_free(servers)
 
 
 def test_resumed_master_is_used_again(masters):
@@ -404,10 +411,10 @@ def test_resumed_master_is_used_again(masters):
 
 
 @pytest.mark.timing
-def test_release_does_not_overtake_set(masters, through):
+def test_release_does_not_overtake_set(masters, make_proxy):
     """A lock is released while its SET is still in flight to one master and another thread uses that connection."""
     servers = masters(3)
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     servers[2].admin.config_resetstat()
     dlm = manager(proxies, retry_count=1)
     warm(dlm, servers)
@@ -439,10 +446,10 @@ def test_release_does_not_overtake_set(masters, through):
 
 
 @pytest.mark.timing
-def test_network_jitter_leaves_no_key(masters, through):
+def test_network_jitter_leaves_no_key(masters, make_proxy):
     """Requests are delayed randomly, and rounds time out before the replies arrive."""
     servers = masters(3)
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies, retry_count=2, retry_delay=0.01)
     dlm.unlock(dlm.lock("warm", TTL))
     for proxy in proxies:
@@ -458,16 +465,16 @@ def test_network_jitter_leaves_no_key(masters, through):
             dlm.unlock(stale)
     assert outcomes[False], "the network was not slow enough for this test"
     nothing_left(servers)
-    stays_free(servers, "s0")
+    assert_stays_free(servers, "s0")
 
 
 # -- time --------------------------------------------------------------------------------------------------------------
 
 
-def test_connect_time_reduces_validity(spawn, through):
+def test_connect_time_reduces_validity(spawn, make_proxy):
     """The time that connecting takes is subtracted from the validity."""
     server = spawn(password="secret")
-    proxy = through(server)
+    proxy = make_proxy(server)
     proxy.delay = 0.08
     url = f"redis://:secret@{proxy.host}:{proxy.port}"
     lock = Redlock([url], 1).lock("r", TTL)
@@ -475,18 +482,18 @@ def test_connect_time_reduces_validity(spawn, through):
     assert lock.validity <= TTL - 2 * 80 - (TTL // 100 + 2)
 
 
-def test_lock_fails_if_connecting_consumes_ttl(spawn, through):
+def test_lock_fails_if_connecting_consumes_ttl(spawn, make_proxy):
     server = spawn(password="secret")
-    proxy = through(server)
+    proxy = make_proxy(server)
     proxy.delay = 0.6 * 0.5
     url = f"redis://:secret@{proxy.host}:{proxy.port}"
     assert Redlock([url], 1).lock("r", 500) is False
     nothing_left([server])
 
 
-def test_slowest_quorum_reply_determines_validity(masters, through):
+def test_slowest_quorum_reply_determines_validity(masters, make_proxy):
     """Replies are delayed by 0.1, 0.4 and 0.45 seconds. The second reply completes the quorum."""
-    proxies = [through(server) for server in masters(3)]
+    proxies = [make_proxy(server) for server in masters(3)]
     dlm = manager(proxies, retry_count=20)
     dlm.unlock(dlm.lock("warm", TTL))
     for proxy, delay in zip(proxies, (0.1, 0.4, 0.45), strict=True):
@@ -496,15 +503,15 @@ def test_slowest_quorum_reply_determines_validity(masters, through):
     assert lock.validity <= TTL - 400 - (TTL // 100 + 2)
 
 
-def test_lock_fails_if_grants_arrive_after_expiry(masters, through):
+def test_lock_fails_if_grants_arrive_after_expiry(masters, make_proxy):
     """Every master grants the lock, but only after 1.2 times the TTL."""
     servers = masters(3)
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies)
     dlm.unlock(dlm.lock("warm", TTL))
     for proxy in proxies:
         proxy.delay = 0.24
-    with Stopwatch():
+    with assert_no_hang():
         assert dlm.lock("r", 200) is False
     nothing_left(servers)
 
@@ -516,10 +523,10 @@ def test_trickled_reply_does_not_extend_deadline(scripted):
     drops = [text[i : i + 1] for i in range(len(text))]
 
     def script(command):
-        return [Late(0.02, drop) for drop in drops] if command.name == "SET" else None
+        return [DelayedReply(0.02, drop) for drop in drops] if command.name == "SET" else None
 
     server = scripted(script)
-    with Stopwatch():
+    with assert_no_hang():
         assert manager([server], retry_count=2).lock("r", TTL) is False
 
 
@@ -527,9 +534,9 @@ def test_trickled_reply_does_not_extend_deadline(scripted):
 
 
 @pytest.fixture
-def broken(through):
+def broken(make_proxy):
     """Puts a proxy that can simulate a broken network in front of each server."""
-    return lambda servers: [through(server) for server in servers]
+    return lambda servers: [make_proxy(server) for server in servers]
 
 
 @pytest.mark.parametrize(
@@ -549,7 +556,7 @@ def test_partitioned_minority_does_not_delay_locks(masters, broken, mode, when):
     if when == "warm":
         dlm.unlock(dlm.lock("warm", TTL))
     proxies[0].mode = mode
-    with Stopwatch():
+    with assert_no_hang():
         for _ in range(50):
             lock = dlm.lock("r", TTL)
             assert lock
@@ -569,7 +576,7 @@ def test_lock_times_out_if_majority_is_partitioned(masters, broken, mode, when):
         dlm.unlock(dlm.lock("warm", TTL))
     for proxy in proxies[:2]:
         proxy.mode = mode
-    with Stopwatch():
+    with assert_no_hang():
         assert dlm.lock("r", TTL) is False
     nothing_left(servers)
 
@@ -594,7 +601,7 @@ def test_minority_dropping_syn_does_not_delay_locks(masters):
     servers = masters(2)
     with syn_black_hole() as port:
         dlm = manager([_Hole(port), *servers], retry_count=1)
-        with Stopwatch():
+        with assert_no_hang():
             for _ in range(50):
                 lock = dlm.lock("r", TTL)
                 assert lock
@@ -605,7 +612,7 @@ def test_minority_dropping_syn_does_not_delay_locks(masters):
 @pytest.mark.slow
 def test_lock_times_out_if_majority_drops_syn(masters):
     servers = masters(1)
-    with syn_black_hole() as one, syn_black_hole() as two, Stopwatch():
+    with syn_black_hole() as one, syn_black_hole() as two, assert_no_hang():
         assert manager([_Hole(one), _Hole(two), *servers]).lock("r", TTL) is False
     nothing_left(servers)
 
@@ -660,7 +667,7 @@ def test_lost_reply_does_not_block_retry(masters, broken):
 # -- idle connections --------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("count", [1, 3])
 def test_no_retry_needed_after_client_kill(masters, count):
     servers = masters(count)
@@ -697,7 +704,7 @@ CANARY = "canary-3f9c"
 
 def assert_fails_and_logs(dlm, caplog, words):
     """Assert that `lock` returns False in time, `unlock` returns None and the log has the reason but no password."""
-    with Stopwatch():
+    with assert_no_hang():
         assert dlm.lock("r", TTL) is False
         assert dlm.unlock(Lock(0, "r", b"k" * 22)) is None
     assert words in caplog.text
@@ -717,7 +724,7 @@ def test_auth_with_password_and_acl_user(spawn):
         nothing_left([server])
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize(
     "credentials,words",
     [("", "NOAUTH"), (f":{CANARY}@", "WRONGPASS"), (f"unknown:{CANARY}@", "WRONGPASS")],
@@ -733,7 +740,7 @@ def test_invalid_db_is_logged(masters, caplog):
     assert_fails_and_logs(Redlock([f"{server.url}/99"], 3, 0.02), caplog, "DB index is out of range")
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_key_is_set_in_configured_db(masters):
     (server,) = masters(1)
     dlm = Redlock([f"{server.url}/5"])
@@ -747,7 +754,7 @@ def test_key_is_set_in_configured_db(masters):
 ACLS = {"eval": ["+set", "+get", "+del", "+eval"], "evalsha": ["+set", "+get", "+del", "+eval", "+evalsha"]}
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("acl", ACLS)
 def test_minimal_acl_permissions(masters, acl):
     """The user may run only the commands that a lock needs, on its own keys. Only a few others are even tried."""
@@ -775,7 +782,7 @@ def test_lock_outside_acl_key_pattern_fails(masters, caplog):
 # -- error replies -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_oom_fails_lock_but_not_unlock(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
@@ -788,7 +795,7 @@ def test_oom_fails_lock_but_not_unlock(masters, caplog):
     nothing_left([server])
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_noreplicas_fails_lock_and_unlock(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
@@ -801,7 +808,7 @@ def test_noreplicas_fails_lock_and_unlock(masters, caplog):
     assert server.get("r") == lock.key
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_misconf_error_is_not_a_vote(spawn, caplog):
     """The snapshot cannot be written because a directory has the same name."""
     server = spawn("--save", "3600", "1")
@@ -817,7 +824,7 @@ def test_misconf_error_is_not_a_vote(spawn, caplog):
     assert "MISCONF" in caplog.text or server.get("r") is None
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_lock_requires_eval_permission(masters, kind, caplog):
     """The SET would succeed and the release would fail with NOPERM. This is detected before a key is set."""
     (server,) = masters(1)
@@ -828,7 +835,7 @@ def test_lock_requires_eval_permission(masters, kind, caplog):
     assert server.keys() == set()
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_read_only_replica_has_no_vote(masters, caplog):
     """A replica replies to a release with 0 and no error. This must not be mistaken for a valid reply."""
     server, primary = masters(2)
@@ -855,7 +862,7 @@ def test_disconnected_replica_has_no_vote(masters, caplog):
     assert "replica" in caplog.text or "MASTERDOWN" in caplog.text
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_busy_master_has_no_vote(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
@@ -866,7 +873,7 @@ def test_busy_master_has_no_vote(masters, caplog):
     thread.start()
     try:
         wait_until(lambda: "BUSY" in _ping(server.admin))
-        with Stopwatch():
+        with assert_no_hang():
             assert dlm.lock("r", TTL) is False
     finally:
         server.client().script_kill()
@@ -887,7 +894,7 @@ def _ping(client):
         return str(error)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_cluster_without_slots_has_no_vote(spawn, caplog):
     server = spawn("--cluster-enabled", "yes")
     assert manager([server]).lock("r", TTL) is False
@@ -895,23 +902,23 @@ def test_cluster_without_slots_has_no_vote(spawn, caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_client_pause_times_out_and_leaves_no_key(masters):
     servers = masters(3)
     dlm = manager(servers, retry_count=2)
     dlm.unlock(dlm.lock("warm", TTL))
     for server in servers[:2]:
         server.admin.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
-    with Stopwatch():
+    with assert_no_hang():
         assert dlm.lock("r", TTL) is False
     for server in servers[:2]:
         server.admin.client_unpause()
     nothing_left(servers)
-    stays_free(servers)
+    assert_stays_free(servers)
     assert dlm.lock("r", TTL)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_foreign_value_blocks_lock_and_is_kept(masters, caplog):
     """The foreign values are a list and a string without a TTL."""
     (server,) = masters(1)
@@ -925,7 +932,7 @@ def test_foreign_value_blocks_lock_and_is_kept(masters, caplog):
     assert server.keys() == {b"list", b"string"}
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_unlock_after_script_flush(masters):
     servers = masters(3)
     dlm = manager(servers)
@@ -948,7 +955,7 @@ def test_lock_recovers_after_maxclients_error(spawn, caplog):
     wait_until(lambda: dlm.lock("r", TTL))
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_failing_minority_is_logged_and_outvoted(masters, caplog):
     servers = masters(3)
     servers[0].admin.config_set("maxmemory", 1)
@@ -968,7 +975,7 @@ def works(dlm, server):
     return bool(lock) and server.get("r") == lock.key and dlm.unlock(lock) is None and server.get("r") is None
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_ipv6(spawn):
     server = spawn(host="::1")
     assert works(manager([server]), server)
@@ -990,7 +997,7 @@ def test_unresolvable_minority_is_tolerated(masters, caplog):
     nothing_left(servers)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_unix_socket(spawn):
     server = spawn()
     assert works(Redlock([f"unix://{server.socket_path}"]), server)
@@ -1010,7 +1017,7 @@ def test_unix_socket_reconnects_after_restart(spawn):
     wait_until(lambda: works(dlm, server), 10)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_resp2_and_resp3(masters, protocol):
     (server,) = masters(1)
@@ -1028,9 +1035,9 @@ def test_client_name_is_set_on_connections(masters):
 
 
 @pytest.fixture
-def front(masters, fronts):
+def front(masters, make_tls_proxy):
     """Puts TLS in front of the test's only server."""
-    return lambda *arguments, **options: fronts(masters(1)[0], *arguments, **options)
+    return lambda *arguments, **options: make_tls_proxy(masters(1)[0], *arguments, **options)
 
 
 def test_tls_accepts_trusted_ca(front, masters, authority):
@@ -1052,7 +1059,7 @@ def test_tls_over_ipv6(front, masters, authority):
 def test_tls_rejects_unknown_ca(front, authority, other_authority, caplog, trust):
     tls = front(authority.server)
     query = f"?ssl_ca_certs={other_authority.ca}" if trust == "another CA" else ""
-    with Stopwatch():
+    with assert_no_hang():
         assert Redlock([tls.url + query], 2, 0.01).lock("r", TTL) is False
     assert "certificate" in caplog.text.lower()
     assert tls.accepted == 0
@@ -1088,13 +1095,13 @@ def test_tls_client_certificate(front, masters, authority, other_authority, capl
 @pytest.mark.slow
 def test_tls_to_plaintext_server_fails(masters):
     (server,) = masters(1)
-    with Stopwatch():
+    with assert_no_hang():
         assert Redlock([server.url.replace("redis:", "rediss:")], 2, 0.01).lock("r", TTL) is False
 
 
 def test_plaintext_to_tls_server_fails(front, authority):
     tls = front(authority.server)
-    with Stopwatch():
+    with assert_no_hang():
         assert Redlock([tls.url.replace("rediss:", "redis:")], 2, 0.01).lock("r", TTL) is False
 
 
@@ -1107,14 +1114,14 @@ def test_short_url_timeouts_fail_fast(masters):
     (server,) = masters(1)
     server.freeze()
     dlm = Redlock([f"{server.url}?socket_timeout=0.01&socket_connect_timeout=0.01"], 100, 0.001)
-    with Stopwatch():
+    with assert_no_hang():
         assert dlm.lock("r", TTL) is False
 
 
 # -- contention --------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_mutual_exclusion_while_masters_fail(masters):
     """Five threads, each with its own manager, share a critical section while one master dies and another hangs."""
     servers = masters(5)

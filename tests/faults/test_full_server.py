@@ -10,23 +10,23 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, amanager, manager, nothing_left, occupy
+from support.locks import HANG_TIMEOUT, TTL, amanager, manager, nothing_left, occupy
 from support.loops import run
 from support.proxy import syn_black_hole
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 
 OTHER_FAULTS = ["refused", "unresponsive", "password changed"]
 
 
 @pytest.fixture(params=["maxclients", *OTHER_FAULTS])
-def full(request, spawn, through):
+def full(request, spawn, make_proxy):
     """A server, its URL, and a function after which it rejects new connections."""
     server = spawn()
     server.admin.acl_setuser("app", enabled=True, passwords=["+old"], keys=["*"], commands=["+@all"])
-    proxy = through(server)
+    proxy = make_proxy(server)
     with syn_black_hole() as black_hole:
         faults = {
             "maxclients": lambda: server.admin.config_set("maxclients", 1),
@@ -78,12 +78,12 @@ def test_mutual_exclusion_over_shared_connection(full):
 
     def in_thread():
         for _ in range(20):
-            with dlm.mutex("r", timeout=PROMPT):
+            with dlm.mutex("r", timeout=HANG_TIMEOUT):
                 note()
 
     async def in_loop():
         for _ in range(20):
-            async with AsyncRedlock([url]).mutex("r", timeout=PROMPT):
+            async with AsyncRedlock([url]).mutex("r", timeout=HANG_TIMEOUT):
                 note()
 
     with ThreadPoolExecutor(6) as pool:
@@ -94,8 +94,8 @@ def test_mutual_exclusion_over_shared_connection(full):
 
 
 @pytest.mark.timing
-def test_renewal_uses_connection_of_blocked_loop(masters, through):
-    proxy = through(masters(1)[0])
+def test_renewal_uses_connection_of_blocked_loop(masters, make_proxy):
+    proxy = make_proxy(masters(1)[0])
 
     async def main():
         async with amanager([proxy]).mutex("r", ttl=0.9):
@@ -106,8 +106,8 @@ def test_renewal_uses_connection_of_blocked_loop(masters, through):
 
 
 @pytest.mark.timing
-def test_renewal_with_three_full_servers(interface, servers, through):
-    proxies = [through(server) for server in servers]
+def test_renewal_with_three_full_servers(interface, servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
     dlm = interface.manager(proxies)
     assert dlm.status("r") is None  # this waits for all servers
     with dlm.mutex("r", ttl=1.2) as lease:
@@ -118,8 +118,8 @@ def test_renewal_with_three_full_servers(interface, servers, through):
 
 
 @pytest.mark.slow
-def test_losing_last_connection_is_an_outage(masters, through):
-    proxy = through(masters(1)[0])
+def test_losing_last_connection_is_an_outage(masters, make_proxy):
+    proxy = make_proxy(masters(1)[0])
     dlm = manager([proxy])
     assert not dlm.locked("r")
     proxy.refuse()

@@ -12,10 +12,10 @@ import pytest
 
 from redlock import CannotObtainLock, LockLost, Redlock
 from redlock._asyncio.loop_host import _Caller
-from support.clients import Own
-from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
+from support.clients import CustomClient
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 DRIFT = TTL // 100 + 2
 DELAY = 0.4  # seconds
@@ -231,7 +231,7 @@ def take_over(servers, name):
 def test_on_lost_runs_despite_log_handler_error(masters, handler, is_custom, error):
     """The renewer thread continues: it reports later losses, and extends the leases of custom clients."""
     servers, losses = masters(3), queue.SimpleQueue()
-    clients = [Own(host=server.host, port=server.port) for server in servers]
+    clients = [CustomClient(host=server.host, port=server.port) for server in servers]
     dlm = Redlock(clients) if is_custom else manager(servers)
     warm(dlm, servers)
     handler(Failing(error))
@@ -239,7 +239,7 @@ def test_on_lost_runs_despite_log_handler_error(masters, handler, is_custom, err
         leases = [take(dlm, name, ttl=LONG / 1000, on_lost=losses.put) for name in ("first", "second")]
         for lease in leases:
             take_over(servers, lease.name)
-            assert losses.get(timeout=PROMPT) is lease
+            assert losses.get(timeout=HANG_TIMEOUT) is lease
         time.sleep(2 * LONG / 1000)
         kept.ensure()
     for client in clients:
@@ -253,7 +253,7 @@ def test_loss_cancels_task_despite_log_handler_error(masters, handler):
         with pytest.raises(LockLost):
             async with amanager(servers).mutex("r", ttl=LONG / 1000, on_lost=losses.append) as lease:
                 take_over(servers, "r")
-                await asyncio.sleep(PROMPT)
+                await asyncio.sleep(HANG_TIMEOUT)
                 pytest.fail("it was not cancelled")
         assert losses == [lease]
 

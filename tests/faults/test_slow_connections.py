@@ -14,10 +14,10 @@ from support import names
 from support.locks import TTL, TTL_SECONDS, amanager, awarm, held, is_held, manager, nothing_left, take, warm
 from support.programs import run
 from support.proxy import syn_black_hole
-from support.scripted import Act
+from support.scripted import Action
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 LATENCY = 0.15  # seconds one way; connecting takes two or more round trips, which is longer than a round
 CALLS = 10  # many more than needed
@@ -25,11 +25,11 @@ NAMES = pytest.mark.skipif(not names.AVAILABLE, reason="needs a C compiler, and 
 
 
 @pytest.fixture
-def add_latency(through):
+def add_latency(make_proxy):
     """Puts a proxy with a long delay in front of each server."""
 
     def put(servers, seconds=LATENCY):
-        proxies = [through(server) for server in servers]
+        proxies = [make_proxy(server) for server in servers]
         for proxy in proxies:
             proxy.delay = proxy.delay_requests = seconds
         return proxies
@@ -72,9 +72,9 @@ def test_slow_connect_spans_attempts(masters, add_latency):
 
 
 @pytest.mark.timing
-def test_slow_connect_over_tls(masters, fronts, add_latency, authority):
+def test_slow_connect_over_tls(masters, make_tls_proxy, add_latency, authority):
     servers = masters(3)
-    proxies = add_latency([fronts(server, authority.server) for server in servers], LATENCY * 2 / 3)
+    proxies = add_latency([make_tls_proxy(server, authority.server) for server in servers], LATENCY * 2 / 3)
     urls = [f"rediss://127.0.0.1:{proxy.port}?ssl_ca_certs={authority.ca}" for proxy in proxies]
     dlm = Redlock(urls, 1)
     lock = lock_in_some_call(dlm)
@@ -99,7 +99,7 @@ def test_slow_connect_in_event_loop(masters, add_latency):
 @pytest.mark.slow
 def test_client_name_needs_no_extra_round_trip(scripted):
     """The name is sent together with the queries about the server."""
-    server = scripted(lambda command: Act.SILENCE if command.name == "CLIENT" else None)
+    server = scripted(lambda command: Action.SILENCE if command.name == "CLIENT" else None)
     assert Redlock([f"{server.url}?client_name=locker"], 1).lock("r", TTL) is False
     assert [command.name for command in server.commands[:3]] == ["HELLO", "CLIENT", "HELLO"]
 
@@ -117,9 +117,9 @@ def test_long_url_timeouts_extend_deadline(masters, add_latency):
 
 
 @pytest.mark.timing
-def test_release_survives_slow_reconnect(masters, through):
+def test_release_survives_slow_reconnect(masters, make_proxy):
     servers = masters(3)
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
 
     async def main():
         adlm = amanager(proxies)
@@ -179,10 +179,10 @@ def test_unreachable_addresses_are_skipped_and_remembered(masters):
 
 
 @pytest.fixture
-def droppable(masters, through):
+def droppable(masters, make_proxy):
     """Returns a manager with one attempt, its three servers and a function that drops its idle connections."""
     servers = masters(3)
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies, retry_count=1)
     warm(dlm, servers)
 
@@ -252,10 +252,10 @@ def test_health_check_pings_idle_connection(scripted, interval, checked, timed):
         assert names == expected
 
 
-def test_failed_health_check_replaces_connection(masters, through):
+def test_failed_health_check_replaces_connection(masters, make_proxy):
     """Nothing else is sent over the old connection."""
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     dlm = Redlock([redis.Redis.from_url(proxy.url, health_check_interval=0.05)], 1)
     dlm.unlock(dlm.lock("r", TTL))
     time.sleep(0.1)
@@ -268,10 +268,10 @@ def test_failed_health_check_replaces_connection(masters, through):
 
 
 @pytest.mark.timing
-def test_slow_idle_connection_is_not_treated_as_dropped(masters, through):
+def test_slow_idle_connection_is_not_treated_as_dropped(masters, make_proxy):
     """The connection was idle and is slower than usual. Its reply arrives before a new connection could be opened."""
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     dlm = manager([proxy], retry_count=1)
     warm(dlm, [server])
     time.sleep(1.2)

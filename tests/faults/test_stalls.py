@@ -9,14 +9,14 @@ import pytest
 
 from support.locks import TTL, TTL_SECONDS, held
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fencing", [False, True])
-def test_lease_on_high_latency_server(interface, masters, through, fencing):
+def test_lease_on_high_latency_server(interface, masters, make_proxy, fencing):
     servers = masters(1)
-    proxy = through(servers[0])
+    proxy = make_proxy(servers[0])
     proxy.delay = 0.6
     with interface.manager([proxy]).mutex("r", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False) as lease:
         lease.extend(3 * TTL_SECONDS)

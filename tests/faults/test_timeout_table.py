@@ -33,7 +33,7 @@ def duration(call, dlm, lease):
     return time.monotonic() - start
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.timing
 def test_calls_take_as_long_as_documented(spawn):
     server = spawn()

@@ -157,7 +157,7 @@ def test_s3_write_survives_concurrent_delete(s3, monkeypatch):
 # -- Redis -------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_redis_rejects_stale_write(masters):
     server = masters(1)[0]
     check(
@@ -167,7 +167,7 @@ def test_redis_rejects_stale_write(masters):
     assert server.get("document:{report}:fence") == b"%d" % LATER
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_redis_compares_tokens_of_any_length(masters):
     server = masters(1)[0]
     RECIPES["write_to_redis"](server.admin, "report", "taken over", 10**17 + 1)

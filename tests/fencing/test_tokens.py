@@ -11,10 +11,10 @@ import pytest
 
 import redlock
 from redlock import AsyncRedlock, FencingUnavailable, LockLost, QuorumUnavailable
-from support.locks import PROMPT, TTL, TTL_SECONDS, atake, manager, take, warm
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, atake, manager, take, warm
 from support.servers import ServerKind, wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 FENCE = b"r::rlfence"
 
@@ -33,7 +33,7 @@ def fences(servers, name=FENCE):
     return [int(server.get(name) or 0) for server in servers]
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_quorum_stores_token(servers, dlm):
     for server in servers:
         server.admin.config_resetstat()
@@ -46,7 +46,7 @@ def test_quorum_stores_token(servers, dlm):
     assert [server.get("r") for server in servers].count(held.key) >= 2
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_release_keeps_fence(servers, dlm):
     held = acquire(dlm)
     held.release()
@@ -54,17 +54,17 @@ def test_release_keeps_fence(servers, dlm):
     assert fences(servers).count(held.token) >= 2
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_tokens_strictly_increase(servers):
     tokens = []
     for dlm in (connected(servers), connected(servers)) * 20:
-        held = acquire(dlm, timeout=PROMPT)
+        held = acquire(dlm, timeout=HANG_TIMEOUT)
         tokens.append(held.token)
         held.release()
     assert tokens == sorted(set(tokens))
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_clock_behind_fence_gets_next_token(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for server in servers:
@@ -74,7 +74,7 @@ def test_clock_behind_fence_gets_next_token(servers, dlm):
     assert fences(servers).count(ahead + 1) >= 2
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_token_exceeds_all_fences_in_quorum(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for extra, server in enumerate(servers):
@@ -84,7 +84,7 @@ def test_token_exceeds_all_fences_in_quorum(servers, dlm):
     assert sorted(fences(servers))[1] == held.token
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_scripts_are_resent_after_script_flush(servers, dlm):
     first = acquire(dlm)
     first.release()
@@ -95,7 +95,7 @@ def test_scripts_are_resent_after_script_flush(servers, dlm):
     assert second.token == first.token + 10**8 + 1
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_fenced_and_unfenced_locks_interoperate(servers, dlm):
     other = manager(servers, retry_count=1)
     held = acquire(dlm)
@@ -109,7 +109,7 @@ def test_fenced_and_unfenced_locks_interoperate(servers, dlm):
     assert again.token > held.token
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_multi_name_token_exceeds_all_fences(servers, dlm):
     ahead = time.time_ns() // 1000 + 30 * 10**6
     for server in servers:
@@ -122,7 +122,7 @@ def test_multi_name_token_exceeds_all_fences(servers, dlm):
     assert acquire(dlm, b"c").token > held.token
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_multi_name_acquire_is_all_or_nothing(servers, dlm):
     first = acquire(dlm, b"b")
     with pytest.raises(redlock.LockContended):
@@ -131,36 +131,36 @@ def test_multi_name_acquire_is_all_or_nothing(servers, dlm):
     wait_until(lambda: not any(server.get(name) for server in servers for name in "abc"))
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_fencing_tolerates_minority_without_eval(servers, dlm):
     deny(servers[:1], "-eval -evalsha")
     assert acquire(connected(servers)).token
     assert not servers[0].get("r")
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_disabled_time_command_raises(spawn):
     server = spawn("--rename-command", "TIME", "")
     with pytest.raises(redlock.FencingUnavailable, match="a script may not call TIME"):
-        redlock.Redlock([server.url]).mutex("r", fencing=True, timeout=PROMPT).acquire()
+        redlock.Redlock([server.url]).mutex("r", fencing=True, timeout=HANG_TIMEOUT).acquire()
     assert not server.keys()
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("denied", ["-time", "-pexpire -set", "resetkeys ~r"])
 def test_missing_permissions_fail_fast(servers, denied):
     deny(servers, denied)
     dlm = connected(servers)
     start = time.monotonic()
     with pytest.raises(redlock.FencingUnavailable) as caught:
-        acquire(dlm, timeout=2 * PROMPT)
+        acquire(dlm, timeout=2 * HANG_TIMEOUT)
     votes = [vote for _, vote in caught.value.servers]
     assert sum(vote.startswith("fencing unavailable") for vote in votes) >= 2
-    assert time.monotonic() - start < PROMPT
+    assert time.monotonic() - start < HANG_TIMEOUT
     assert not any(server.get("r") for server in servers)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_denied_evalsha_falls_back_to_eval(servers):
     deny(servers, "-evalsha")
     dlm = connected(servers)
@@ -177,7 +177,7 @@ def deny(servers, denied):
         server.admin.execute_command("ACL", "SETUSER", "default", *denied.split())
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_tokens_increase_after_data_loss(servers, dlm):
     held = acquire(dlm)
     held.release()
@@ -195,7 +195,7 @@ def test_tokens_follow_acquisition_order(servers):
         dlm = connected(servers)
         for _ in range(15):
             try:
-                held = acquire(dlm, timeout=2 * PROMPT)
+                held = acquire(dlm, timeout=2 * HANG_TIMEOUT)
             except redlock.CannotObtainLock as error:
                 errors.append(error)
                 return
@@ -229,7 +229,7 @@ def test_token_without_fencing_raises(interface, servers):
             _ = lease.token
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_fencing_is_opt_in(dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         with pytest.raises(AttributeError, match=r"lock 'r' has no fencing token.*fencing=True"):
@@ -262,13 +262,13 @@ def test_multi_name_lease_has_one_token(servers, dlm):
 def test_expired_holder_has_lower_token_than_successor(dlm):
     """This is the purpose of fencing: the resource can reject a holder that believes that it still has the lock."""
     stopped = take(dlm, "r", ttl=0.1, renew=False, fencing=True)
-    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT, fencing=True) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=HANG_TIMEOUT, fencing=True) as lease:
         assert stopped.token < lease.token
     with pytest.raises(LockLost):
         stopped.ensure()
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_denied_time_raises_fencing_unavailable(servers):
     deny(servers, "-time")
     dlm = manager(servers)

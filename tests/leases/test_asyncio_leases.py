@@ -14,8 +14,19 @@ import pytest
 
 from redlock import AsyncLease, AsyncRedlock, LockLost
 from redlock._redlock import now
-from support.locks import PROMPT, TTL_SECONDS, amanager, atake, awarm, flush, held, nothing_left, occupy, patient
-from support.loops import ALL_KINDS, Turns, new_loop, run
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL_SECONDS,
+    amanager,
+    atake,
+    awarm,
+    flush,
+    held,
+    nothing_left,
+    occupy,
+    with_long_timeout,
+)
+from support.loops import ALL_KINDS, CancelAtTurn, new_loop, run
 from support.programs import Program
 from support.servers import wait_until
 
@@ -44,7 +55,7 @@ def expire(lease):
 
 
 def _with_timeout(call):
-    return asyncio.wait_for(call, PROMPT)
+    return asyncio.wait_for(call, HANG_TIMEOUT)
 
 
 # -- holding and releasing ---------------------------------------------------------------------------------------------
@@ -80,7 +91,7 @@ def test_canceled_acquire_leaves_no_lock(adlm, servers, loop):
         with pytest.raises(asyncio.CancelledError):
             await task
         await held_by_us.release()
-        await (await asyncio.wait_for(atake(adlm), PROMPT)).release()
+        await (await asyncio.wait_for(atake(adlm), HANG_TIMEOUT)).release()
 
     run(main(), loop)
     nothing_left(servers)
@@ -109,7 +120,7 @@ def test_loss_cancels_block_and_raises_on_exit(servers, adlm, loop, fault, reaso
             async with adlm.mutex("r", ttl=TTL_SECONDS) as lease:
                 fault(servers)
                 lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
-                await asyncio.sleep(PROMPT)
+                await asyncio.sleep(HANG_TIMEOUT)
         assert caught.value.reason == reason
         assert isinstance(caught.value.__cause__, asyncio.CancelledError)
 
@@ -249,7 +260,7 @@ def test_loss_raised_by_extend_does_not_cancel_block(servers, adlm, loop, error)
 
 
 def test_loss_found_by_timed_out_extend_cancels_block(servers, loop):
-    adlm = amanager(map(patient, servers))
+    adlm = amanager(map(with_long_timeout, servers))
 
     async def main():
         await awarm(adlm, servers)
@@ -262,7 +273,7 @@ def test_loss_found_by_timed_out_extend_cancels_block(servers, loop):
                     await asyncio.wait_for(lease.extend(), 0.05)
                 for server in servers:
                     server.thaw()
-                await asyncio.sleep(PROMPT)
+                await asyncio.sleep(HANG_TIMEOUT)
                 pytest.fail("the block was not canceled")
         assert caught.value.reason == "taken over"
         flush(servers)
@@ -273,7 +284,7 @@ def test_loss_found_by_timed_out_extend_cancels_block(servers, loop):
 @pytest.mark.parametrize("is_lost_first", [False, True])
 def test_loss_racing_canceled_extend_cancels_block(servers, loop, is_lost_first):
     """The task does not run between the two events."""
-    adlm = amanager(map(patient, servers))
+    adlm = amanager(map(with_long_timeout, servers))
 
     async def main():
         def lose_and_cancel():
@@ -297,7 +308,7 @@ def test_loss_racing_canceled_extend_cancels_block(servers, loop, is_lost_first)
                     task.uncancel()  # as an expired timeout does
                 for server in servers:
                     server.thaw()
-                await asyncio.sleep(PROMPT)
+                await asyncio.sleep(HANG_TIMEOUT)
                 pytest.fail("the block was not canceled")
         assert caught.value.reason == "expired"
 
@@ -318,7 +329,7 @@ def test_loss_racing_successful_extend_cancels_block(servers, adlm, loop):
         with pytest.raises(LockLost) as caught:
             async with adlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
                 await lease.extend()
-                await asyncio.sleep(PROMPT)
+                await asyncio.sleep(HANG_TIMEOUT)
                 pytest.fail("the block was not canceled")
         assert caught.value.reason == "expired"
 
@@ -336,7 +347,7 @@ def test_entering_lost_lease_raises(servers, adlm, loop, renew, waits):
         with pytest.raises(LockLost) as caught:
             async with lease:
                 if waits:
-                    await asyncio.sleep(PROMPT)
+                    await asyncio.sleep(HANG_TIMEOUT)
                     pytest.fail("the block was not canceled")
         assert caught.value.reason == "taken over"
         await asyncio.sleep(0.01)  # no cancellation is left pending
@@ -384,8 +395,8 @@ def test_renewal_outside_block_leaks_no_task(servers, adlm, loop):
 
 
 @pytest.mark.timing
-def test_renewal_continues_if_loop_blocks_during_extend(servers, through):
-    proxies = [through(server) for server in servers]
+def test_renewal_continues_if_loop_blocks_during_extend(servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
 
     async def main():
         adlm = amanager(proxies)
@@ -437,7 +448,7 @@ def test_on_lost_runs_in_acquiring_context(servers, adlm, loop):
             request.set(None)
             flush(servers)
             lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
-            assert await asyncio.wait_for(seen.get(), PROMPT) == number
+            assert await asyncio.wait_for(seen.get(), HANG_TIMEOUT) == number
             with pytest.raises(LockLost):
                 await lease.release()
 
@@ -471,8 +482,8 @@ def test_extend_racing_release_leaves_no_key(servers, adlm, loop):
 
 
 @pytest.mark.timing
-def test_release_waits_for_canceled_extend(servers, through, loop):
-    proxies = [through(server) for server in servers]
+def test_release_waits_for_canceled_extend(servers, make_proxy, loop):
+    proxies = [make_proxy(server) for server in servers]
     adlm = amanager(proxies)
 
     async def main():
@@ -495,9 +506,9 @@ def test_release_waits_for_canceled_extend(servers, through, loop):
 
 
 @pytest.mark.timing
-def test_release_during_renewal_survives_fd_exhaustion(servers, through):
+def test_release_during_renewal_survives_fd_exhaustion(servers, make_proxy):
     """The thread that extends the lease needs a descriptor to wake the loop."""
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     source = """
     import asyncio, resource
     from redlock import AsyncRedlock
@@ -566,7 +577,7 @@ def test_cancellation_at_any_await_leaves_no_lock(masters, loop, state, after, t
                 return turn - 1
         return None
 
-    with Turns() as turns:
+    with CancelAtTurn() as turns:
         # A slow client finds replies already waiting, so it needs fewer turns.
         assert run(main(turns), loop) >= (6 if timed else 1)
     nothing_left(servers)
@@ -622,8 +633,8 @@ def run_and_close(main):
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")  # from tasks of a closed loop
 @pytest.mark.parametrize("ends", [asyncio.run, run_and_close], ids=["tasks are canceled", "tasks are abandoned"])
 @pytest.mark.parametrize("explicit", [True, False], ids=["extended", "renewed"])
-def test_repeated_cancellation_during_extend_leaves_no_lock(servers, through, explicit, ends):
-    proxies = [through(server) for server in servers]
+def test_repeated_cancellation_during_extend_leaves_no_lock(servers, make_proxy, explicit, ends):
+    proxies = [make_proxy(server) for server in servers]
 
     async def hold(adlm, entered):
         async with adlm.mutex("r", ttl=TTL_SECONDS if explicit else 3, renew=not explicit) as lease:

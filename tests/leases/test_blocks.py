@@ -14,7 +14,18 @@ import valkey.asyncio
 
 from redlock import AsyncRedlock, LockContended, LockLost, Redlock
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, held, manager, nothing_left, occupy, patient, take
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL,
+    TTL_SECONDS,
+    amanager,
+    held,
+    manager,
+    nothing_left,
+    occupy,
+    take,
+    with_long_timeout,
+)
 from support.programs import Program, run
 from support.servers import wait_until
 
@@ -59,7 +70,7 @@ def test_expiry_error_reports_ttl_and_block_duration(servers, is_async):
 
     with pytest.raises(LockLost, match=r"ttl 0\.29 s") as caught:
         asyncio.run(async_block()) if is_async else block()
-    assert 0.5 <= float(re.search(r"the block ran for ([\d.]+) s", str(caught.value))[1]) < PROMPT
+    assert 0.5 <= float(re.search(r"the block ran for ([\d.]+) s", str(caught.value))[1]) < HANG_TIMEOUT
 
 
 def test_release_inside_block_raises_on_exit(interface, servers):
@@ -92,9 +103,9 @@ def test_force_release_in_same_process_raises_on_exit(interface, servers):
         assert manager(servers).lock("r", TTL)
 
 
-def test_release_waits_for_deciding_reply(interface, servers, through, timed):
-    slow = through(servers[2])
-    dlm = interface.manager([*servers[:2], slow if timed else patient(slow)])
+def test_release_waits_for_deciding_reply(interface, servers, make_proxy, timed):
+    slow = make_proxy(servers[2])
+    dlm = interface.manager([*servers[:2], slow if timed else with_long_timeout(slow)])
     with pytest.raises(LockLost), dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         wait_until(lambda: all(held(servers)))
         occupy(servers[1:])

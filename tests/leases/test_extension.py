@@ -11,13 +11,25 @@ import pytest
 from redlock import AsyncRedlock, Lock, LockLost, Redlock
 from redlock._redlock import now
 from redlock.testing import MemoryServers
-from support.clients import AsyncOwn, Own
+from support.background import LoopThread
+from support.clients import AsyncCustomClient, CustomClient
 from support.interface import Blocking
-from support.locks import PROMPT, TTL, TTL_SECONDS, amanager, flush, held, manager, nothing_left, occupy, take, warm
-from support.loop import LoopThread
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL,
+    TTL_SECONDS,
+    amanager,
+    flush,
+    held,
+    manager,
+    nothing_left,
+    occupy,
+    take,
+    warm,
+)
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 SHORT = 0.5  # seconds: a lease that expires within a test
 LONG = 600  # seconds
@@ -44,10 +56,10 @@ def setting(request, flavor, masters):
     if request.param == "memory":
         places = readers = MemoryServers()
     elif request.param == "custom client":
-        places = [(Own if flavor is Redlock else AsyncOwn).from_url(url) for url in places]
+        places = [(CustomClient if flavor is Redlock else AsyncCustomClient).from_url(url) for url in places]
     yield Blocking(flavor(places), loop.run), lambda: sorted(reader.pttl("r") for reader in readers)[1] / 1000
     for client in places:
-        if isinstance(client, AsyncOwn):
+        if isinstance(client, AsyncCustomClient):
             loop.run(client.connection_pool.disconnect())
     loop.stop()
 
@@ -55,7 +67,7 @@ def setting(request, flavor, masters):
 # -- extending ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_extend_sets_remaining_time(servers, dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         before = lease.remaining
@@ -200,9 +212,9 @@ def test_extend_after_expiry_raises(servers, dlm):
 
 
 @pytest.mark.timing
-def test_extend_fails_if_replies_arrive_after_expiry(servers, through, interface):
+def test_extend_fails_if_replies_arrive_after_expiry(servers, make_proxy, interface):
     """The extension reaches the servers in time, but their replies arrive after the old deadline."""
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     dlm = interface.manager(proxies)
     warm(dlm, servers)
     lease = take(dlm, "r", ttl=SHORT, renew=False)
@@ -210,7 +222,7 @@ def test_extend_fails_if_replies_arrive_after_expiry(servers, through, interface
         proxy.delay = 1.0
     with pytest.raises(LockLost):
         lease.extend(TTL_SECONDS)
-    wait_until(lease.lost.is_set, PROMPT)
+    wait_until(lease.lost.is_set, HANG_TIMEOUT)
     assert lease.lost.reason == "expired"
 
 
@@ -243,7 +255,7 @@ def test_any_manager_can_extend_plain_lock(servers, interface, dlm):
 # -- an extension never shortens a lock, and respects max_hold ---------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_extend_never_shortens_lock(setting):
     dlm, kept = setting
     with dlm.mutex("r", ttl=LONG, renew=False) as lease:
@@ -253,9 +265,9 @@ def test_extend_never_shortens_lock(setting):
 
 
 @pytest.mark.timing
-@pytest.mark.every_kind
-def test_renewal_does_not_undo_extend_on_blocked_loop(servers, through):
-    proxies = [through(server) for server in servers]
+@pytest.mark.all_server_kinds
+def test_renewal_does_not_undo_extend_on_blocked_loop(servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
 
     async def main():
         dlm = amanager(proxies)
@@ -276,7 +288,7 @@ def test_renewal_does_not_undo_extend_on_blocked_loop(servers, through):
     asyncio.run(main())
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_renewal_does_not_undo_extend_by_other_manager(servers, interface):
     dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=TTL_SECONDS) as lease:
@@ -288,7 +300,7 @@ def test_renewal_does_not_undo_extend_by_other_manager(servers, interface):
         assert sum(server.admin.pttl("r") > 1000 * LONG / 2 for server in servers) >= 2
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_lease_is_renewed_at_maxmemory(masters, interface):
     (server,) = masters(1)
     server.admin.config_set("maxmemory-policy", "noeviction")

@@ -13,14 +13,14 @@ from redlock import CannotObtainLock, Lease, LockContended, LockLost, QuorumUnav
 from redlock._redlock import now
 from support.interface import Blocking
 from support.locks import (
-    PROMPT,
+    HANG_TIMEOUT,
     TTL,
     TTL_SECONDS,
+    assert_refused,
     flush,
     held,
     nothing_left,
     occupy,
-    refusal,
     take,
     warm,
 )
@@ -39,7 +39,7 @@ def dlm(servers, interface):
 # -- holding and releasing ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_with_block_acquires_and_releases(servers, dlm):
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         assert isinstance(lease, (Lease, Blocking))
@@ -124,7 +124,7 @@ def test_acquire_without_timeout_waits(servers, dlm):
 def test_zero_timeout_makes_one_attempt(servers, dlm):
     take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0).release()
     occupy(servers)
-    error = refusal(dlm, timeout=0)
+    error = assert_refused(dlm, timeout=0)
     assert type(error) is LockContended
     assert (error.name, error.reason) == ("r", "contended")
     # If a vote was not awaited, the votes may be split. The attempt's last round then queries one server first.
@@ -141,7 +141,7 @@ def test_acquire_errors_subclass_cannot_obtain_lock(error):
 
 def test_cannot_obtain_lock_pickle_and_copy(servers, dlm):
     occupy(servers)
-    error = refusal(dlm, timeout=0)
+    error = assert_refused(dlm, timeout=0)
     for made in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
         assert type(made) is LockContended
         assert (str(made), made.name, made.reason, made.servers) == (str(error), "r", "contended", error.servers)
@@ -153,30 +153,30 @@ def test_cannot_obtain_lock_pickle_and_copy(servers, dlm):
 def test_acquire_retries_until_timeout(servers, dlm):
     occupy(servers)
     begin = now()
-    error = refusal(dlm, timeout=0.3)
-    assert 0.3 <= now() - begin < PROMPT
+    error = assert_refused(dlm, timeout=0.3)
+    assert 0.3 <= now() - begin < HANG_TIMEOUT
     assert type(error) is LockContended
     assert error.reason == "timeout"
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("timeout", [0.05, 0.1, 0.15])
-def test_mid_round_timeout_is_not_reported_as_outage(servers, through, interface, timeout):
+def test_mid_round_timeout_is_not_reported_as_outage(servers, make_proxy, interface, timeout):
     """The timeout elapses during the last round, before any server has responded."""
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     dlm = interface.manager(proxies)
     getattr(dlm, "_own", dlm).retry_delay = 0.001
     warm(dlm, servers)
     occupy(servers)
     for proxy in proxies:
         proxy.delay = 0.02
-    assert refusal(dlm, timeout=timeout).reason == "timeout"
+    assert assert_refused(dlm, timeout=timeout).reason == "timeout"
 
 
 def test_contention_with_one_server_down(servers, dlm):
     occupy(servers)
     servers[2].kill()
-    assert all(refusal(dlm, timeout=0).reason == "contended" for _ in range(20))
+    assert all(assert_refused(dlm, timeout=0).reason == "contended" for _ in range(20))
 
 
 @pytest.mark.parametrize("count", [2, 4])
@@ -185,34 +185,34 @@ def test_contention_with_even_server_count(masters, interface, count):
     dlm = interface.manager(servers)
     warm(dlm, servers)
     occupy(servers)
-    assert all(refusal(dlm, timeout=0).reason == "contended" for _ in range(20))
+    assert all(assert_refused(dlm, timeout=0).reason == "contended" for _ in range(20))
 
 
 def test_acquire_raises_if_majority_is_down(servers, dlm):
     for server in servers[1:]:
         server.kill()
-    error = refusal(dlm, timeout=0)
+    error = assert_refused(dlm, timeout=0)
     assert [vote for _, vote in error.servers if "cannot connect" in vote or vote == "connection closed"]
-    for each in (error, refusal(dlm, timeout=0.1)):
+    for each in (error, assert_refused(dlm, timeout=0.1)):
         assert (type(each), each.reason) == (QuorumUnavailable, "unavailable")
     nothing_left(servers[:1])
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_acquire_raises_if_majority_hangs(servers, dlm):
     for server in servers[1:]:
         server.freeze()
     for timeout in (0, 0.2):
-        error = refusal(dlm, timeout=timeout)
+        error = assert_refused(dlm, timeout=timeout)
         assert type(error) is QuorumUnavailable
 
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
-def test_outage_takes_precedence_over_contention(servers, interface, through, fail):
+def test_outage_takes_precedence_over_contention(servers, interface, make_proxy, fail):
     """With one server left, no client can acquire the lock. The error is the same once the failures are known."""
-    survivor = through(servers[0])
+    survivor = make_proxy(servers[0])
     dlm = interface.manager([survivor, *servers[1:]])
     warm(dlm, servers)
     survivor.delay = 0.15  # otherwise its refusal and one failure may decide a round before the other failure is known
@@ -220,7 +220,7 @@ def test_outage_takes_precedence_over_contention(servers, interface, through, fa
     for server in servers[1:]:
         fail(server)
     for timeout in (0, 0, 0.2):
-        assert type(refusal(dlm, timeout=timeout)) is QuorumUnavailable
+        assert type(assert_refused(dlm, timeout=timeout)) is QuorumUnavailable
 
 
 @pytest.mark.parametrize(
@@ -306,7 +306,7 @@ def test_release_wakes_lost_wait(dlm):
     waiter = threading.Thread(target=lambda: results.append(lease.lost.wait()))
     waiter.start()
     lease.release()
-    waiter.join(PROMPT)
+    waiter.join(HANG_TIMEOUT)
     assert results == [False]
 
 
@@ -319,14 +319,14 @@ def test_extend_postpones_lost_event(dlm):
         lease.extend(TTL_SECONDS)
         time.sleep(2 * SHORT)
         assert results == []
-    waiter.join(PROMPT)
+    waiter.join(HANG_TIMEOUT)
     assert results == [False]
 
 
 # -- several names -----------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_multiple_names_share_lock_value(servers, dlm):
     names = ["b", b"a", 3]
     with dlm.mutex(names, ttl=TTL_SECONDS, renew=False) as lease:
@@ -340,7 +340,7 @@ def test_multiple_names_share_lock_value(servers, dlm):
 
 def test_multiple_names_are_all_or_nothing(servers, dlm, timed):
     occupy(servers, "b")
-    error = refusal(dlm, ["a", "b", "c"], timeout=0)
+    error = assert_refused(dlm, ["a", "b", "c"], timeout=0)
     assert error.name == ["a", "b", "c"]
     assert type(error) is LockContended
     if timed:  # the call does not wait for a slow minority
@@ -399,7 +399,7 @@ def test_stats_count_outcomes(servers, dlm):
         lease.extend()
         assert dlm.stats().held == 1
         assert dlm.lock("r", TTL) is False
-        refusal(dlm, timeout=0)
+        assert_refused(dlm, timeout=0)
     expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     expired._state.advance(TTL_SECONDS)
     assert expired.lost.is_set()
@@ -408,7 +408,7 @@ def test_stats_count_outcomes(servers, dlm):
     for server in servers[:2]:
         server.kill()
     assert dlm.lock("r", TTL) is False
-    refusal(dlm, timeout=0)
+    assert_refused(dlm, timeout=0)
     after = dlm.stats()
     names = ("acquired", "contended", "unavailable", "extended", "lost", "released", "held")
     counts = {name: getattr(after, name) - getattr(before, name) for name in names}
@@ -421,12 +421,12 @@ def test_stats_count_outcomes(servers, dlm):
     assert after.servers[2].failure is None
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_stats_count_server_timeouts(servers, dlm):
     for server in servers[1:]:
         server.freeze()
-    refusal(dlm, timeout=0)
+    assert_refused(dlm, timeout=0)
     counts = dlm.stats().servers
     assert [each.timeouts > 0 for each in counts] == [False, True, True]
     assert counts[1].failure == "no answer"

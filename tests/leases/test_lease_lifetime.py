@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, manager, nothing_left, take, warm
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, held, manager, nothing_left, take, warm
 from support.programs import PRELUDE, Program, run
 from support.servers import wait_until
 
@@ -40,8 +40,8 @@ def drop(lease):
 
 
 @pytest.mark.timing
-def test_lease_dropped_during_renewal_expires(servers, through):
-    proxies = [through(server) for server in servers]
+def test_lease_dropped_during_renewal_expires(servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies)
     warm(dlm, servers)
     leases = [take(dlm, "r", ttl=3 * LONG)]
@@ -87,7 +87,7 @@ def test_dropping_lost_lease_does_not_warn(servers):
     for server in servers:
         server.admin.set("r", "another", px=TTL)
     leases[0]._state.advance(TTL_SECONDS / 2)  # renewal is now due
-    assert leases[0].lost.wait(PROMPT)
+    assert leases[0].lost.wait(HANG_TIMEOUT)
     assert drop(leases) == []
     assert held(servers) == [b"another"] * 3
     assert dlm.stats().held == 0

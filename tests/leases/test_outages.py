@@ -11,12 +11,12 @@ import pytest
 
 from redlock import LockLost, QuorumUnavailable
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, amanager, nothing_left, occupy, patient, take, warm
+from support.locks import HANG_TIMEOUT, amanager, nothing_left, occupy, take, warm, with_long_timeout
 from support.loops import new_loop
 from support.programs import Program
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 LOCKS = {
     "mutex": lambda dlm: dlm.mutex("r"),
@@ -33,8 +33,8 @@ BOUND = 2.5
 @pytest.mark.timing
 @pytest.mark.parametrize("block", [0, 1])
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
-def test_release_with_one_failed_and_one_slow_server(interface, servers, through, caplog, fault, block):
-    slow = through(servers[2])
+def test_release_with_one_failed_and_one_slow_server(interface, servers, make_proxy, caplog, fault, block):
+    slow = make_proxy(servers[2])
     dlm = interface.redlock([servers[0].url, servers[1].url, slow.url])
     warm(dlm, servers)
     slow.delay = slow.delay_requests = 0.035
@@ -48,8 +48,8 @@ def test_release_with_one_failed_and_one_slow_server(interface, servers, through
     nothing_left(servers[1:])
 
 
-def test_concurrent_releases_with_failed_and_slow_server(interface, servers, through, timed):
-    slow = through(servers[2])
+def test_concurrent_releases_with_failed_and_slow_server(interface, servers, make_proxy, timed):
+    slow = make_proxy(servers[2])
     slow.delay = slow.delay_requests = 0.035
     dlm = interface.redlock([servers[0].url, servers[1].url, slow.url])
     all_inside = threading.Barrier(16, action=servers[0].kill)
@@ -126,8 +126,8 @@ def test_driver_completes_release_after_loop_stops(spawn):
 
 
 @pytest.mark.timing
-def test_slow_minority_adds_no_latency(interface, servers, through):
-    slow = through(servers[2])
+def test_slow_minority_adds_no_latency(interface, servers, make_proxy):
+    slow = make_proxy(servers[2])
     dlm = interface.redlock([servers[0].url, servers[1].url, slow.url])
     warm(dlm, servers)
     slow.delay = 0.03
@@ -153,7 +153,7 @@ def test_hung_server_does_not_delay_release_after_split_vote(interface, servers)
 
 
 @pytest.mark.timing
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_empty_block_sends_two_commands(interface, masters):
     """Neither command includes the source of a script. After 250 ms, the release would read the key first."""
     (server,) = masters(1)
@@ -189,14 +189,14 @@ def fail_over(proxy, old, new, delay):
     threading.Timer(delay, setattr, (proxy, "target", (new.host, new.port))).start()
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("block, delay", [(0, 0), pytest.param(0.3, 0.2, marks=pytest.mark.timing)])
 @pytest.mark.parametrize("is_lost", [False, True])
-def test_new_primary_decides_loss_after_failover(interface, masters, spawn, through, block, delay, is_lost):
+def test_new_primary_decides_loss_after_failover(interface, masters, spawn, make_proxy, block, delay, is_lost):
     old, new = spawn(), masters(1)[0]
-    proxy = through(old)
+    proxy = make_proxy(old)
     outcome = pytest.raises(LockLost) if is_lost else contextlib.nullcontext()
-    with outcome, interface.redlock([proxy.url if delay else patient(proxy).url]).mutex("r") as lease:
+    with outcome, interface.redlock([proxy.url if delay else with_long_timeout(proxy).url]).mutex("r") as lease:
         time.sleep(block)
         occupy([new], value="another" if is_lost else lease.key)
         fail_over(proxy, old, new, delay)
@@ -205,9 +205,9 @@ def test_new_primary_decides_loss_after_failover(interface, masters, spawn, thro
 
 @pytest.mark.timing
 @pytest.mark.parametrize("release", ["mutex.release()", "dlm.unlock(Lock(0, 'r', mutex.lease.key))"])
-def test_release_reaches_new_primary_before_exit(spawn, through, release):
+def test_release_reaches_new_primary_before_exit(spawn, make_proxy, release):
     old, new = spawn(), spawn()
-    proxy = through(old)
+    proxy = make_proxy(old)
     source = f"""
         from redlock import Lock
         dlm = Redlock.from_url(sys.argv[1])
@@ -245,10 +245,10 @@ def test_zero_timeout_fails_fast_on_unresponsive_server(interface, masters, capl
 
 @pytest.mark.timing
 @pytest.mark.parametrize("block", [0, 0.3])
-def test_release_waits_out_brief_outage(interface, masters, through, block):
+def test_release_waits_out_brief_outage(interface, masters, make_proxy, block):
     """A background retry is not enough, because the process may exit right after the block."""
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     with interface.redlock([proxy.url]).mutex("r"):
         time.sleep(block)
         proxy.stop()
@@ -269,7 +269,7 @@ def test_hung_custom_client_does_not_time_out_other_servers(interface, servers, 
 def test_expiry_during_stalled_release_does_not_raise(interface, masters, block):
     (server,) = masters(1)
     thaw = threading.Timer(1.3, server.thaw)
-    with interface.redlock([f"{server.url}?socket_timeout={PROMPT}"]).mutex("r", ttl=1):
+    with interface.redlock([f"{server.url}?socket_timeout={HANG_TIMEOUT}"]).mutex("r", ttl=1):
         time.sleep(block)
         server.freeze()
         thaw.start()

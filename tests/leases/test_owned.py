@@ -43,9 +43,9 @@ def test_inconclusive_owned_does_not_lose_lease(interface, servers):
         assert not lease.lost
 
 
-def test_owned_ignores_demoted_primary(interface, masters, spawn, through):
+def test_owned_ignores_demoted_primary(interface, masters, spawn, make_proxy):
     old, new = spawn(), masters(1)[0]
-    proxy = through(old)
+    proxy = make_proxy(old)
     lease = take(interface.redlock([proxy.url]))
     old.admin.replicaof("127.0.0.1", 1)
     proxy.target = new.host, new.port

@@ -22,11 +22,11 @@ import pytest
 from redlock import LockLost, QuorumUnavailable
 from redlock._redlock import now
 from support.interface import Blocking
-from support.locks import PROMPT, TTL, TTL_SECONDS, flush, held, manager, nothing_left, occupy, take, warm
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, flush, held, manager, nothing_left, occupy, take, warm
 from support.programs import Program, run
 from support.servers import Server, wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 SHORT = 0.6  # seconds: short enough for several renewals within a test
 LONG = 1.0  # seconds: short enough to wait for expiry, long enough to survive a stall of the machine
@@ -54,14 +54,14 @@ def wait_for_one_event_thread():
 def is_lost_soon(lease):
     """Wait for the lost event, whose `wait` has no timeout in asyncio."""
     if isinstance(lease, Blocking):
-        return lease._run(asyncio.wait_for(lease._own.lost.wait(), PROMPT))
-    return lease.lost.wait(PROMPT)
+        return lease._run(asyncio.wait_for(lease._own.lost.wait(), HANG_TIMEOUT))
+    return lease.lost.wait(HANG_TIMEOUT)
 
 
 # -- renewing ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_renewal_keeps_lock_beyond_ttl(servers, dlm):
     other = manager(servers, retry_count=1)
     with dlm.mutex(["r", "s"], ttl=60) as lease:
@@ -133,9 +133,9 @@ def test_lease_survives_outage_shorter_than_ttl(servers, dlm):
 
 
 @pytest.mark.timing
-def test_many_leases_are_renewed_in_parallel(servers, through, interface):
+def test_many_leases_are_renewed_in_parallel(servers, make_proxy, interface):
     """At 60 ms each, sequential renewals would take longer than the TTL."""
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     dlm = interface.manager(proxies)
     warm(dlm, servers)
     leases = [take(dlm, f"r{number}", ttl=8.1) for number in range(200)]
@@ -278,14 +278,14 @@ def test_loss_does_not_affect_other_leases(servers, dlm):
 
     def on_lost(_):
         entered.set()
-        resume.wait(3 * PROMPT)
+        resume.wait(3 * HANG_TIMEOUT)
 
     with dlm.mutex("b", ttl=TTL_SECONDS) as other:
         lease = take(dlm, "a", ttl=TTL_SECONDS, on_lost=on_lost)
         for server in servers:
             server.admin.delete("a")
         lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
-        assert entered.wait(PROMPT)
+        assert entered.wait(HANG_TIMEOUT)
         assert lease.lost.is_set()
         for _ in range(4):
             other._state.advance(TTL_SECONDS / 2)
@@ -303,7 +303,7 @@ def test_hung_renewal_does_not_delay_other_loss(servers, dlm):
     short = take(dlm, "short", ttl=SHORT, on_lost=lambda _: notified.set())
     for server in servers[1:]:
         server.freeze()
-    assert notified.wait(PROMPT)
+    assert notified.wait(HANG_TIMEOUT)
     assert short.lost.reason == "unavailable"  # not "expired": the lease was still valid
     assert not long_notified.is_set()
     for server in servers[1:]:
@@ -376,8 +376,8 @@ def test_no_renewal_after_release(servers, dlm):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("renew", [True, False])
-def test_release_waits_for_pending_extend(servers, through, interface, renew):
-    proxies = [through(server) for server in servers]
+def test_release_waits_for_pending_extend(servers, make_proxy, interface, renew):
+    proxies = [make_proxy(server) for server in servers]
     dlm = interface.manager(proxies)
     warm(dlm, servers)
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=renew)
@@ -392,7 +392,7 @@ def test_release_waits_for_pending_extend(servers, through, interface, renew):
     extending.start()
     time.sleep(0.05)
     lease.release()
-    extending.join(PROMPT)
+    extending.join(HANG_TIMEOUT)
     nothing_left(servers)
     assert not lease.lost
 
@@ -419,7 +419,7 @@ def test_concurrent_extend_release_and_renewal(servers, dlm):
         assert lease.lost.is_set() is False
         stop.set()
         for thread in threads:
-            thread.join(PROMPT)
+            thread.join(HANG_TIMEOUT)
             assert not thread.is_alive()
         nothing_left(servers)
 

@@ -23,9 +23,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, Redlock
+from support.background import LoopThread
 from support.interface import Blocking
 from support.locks import held, take
-from support.loop import LoopThread
 from support.servers import wait_until
 
 EXAMPLES = int(os.environ.get("STATEFUL_EXAMPLES", "0"))
@@ -452,8 +452,8 @@ def explore(machine, loop):
 
 
 @pytest.mark.slow
-def test_lease_invariants(servers, through):
-    routes, loop = [[through(server) for server in servers] for _ in range(3)], LoopThread()
+def test_lease_invariants(servers, make_proxy):
+    routes, loop = [[make_proxy(server) for server in servers] for _ in range(3)], LoopThread()
     explore(lambda: Clients(servers, routes, loop), loop)
 
 

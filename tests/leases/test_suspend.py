@@ -15,7 +15,7 @@ import pytest
 from redlock import AsyncRedlock, LockLost, Redlock
 from support.locks import amanager, atake, take
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 TTL = 90_000  # ms
 TTL_SECONDS = TTL / 1000

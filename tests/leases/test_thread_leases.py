@@ -17,7 +17,18 @@ import redis
 import redlock
 from redlock import LockContended, MultipleRedlockException, QuorumUnavailable, Redlock
 from redlock._redlock import now
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, manager, nothing_left, occupy, refusal, take, warm
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL,
+    TTL_SECONDS,
+    assert_refused,
+    held,
+    manager,
+    nothing_left,
+    occupy,
+    take,
+    warm,
+)
 from support.programs import Program, run
 from support.servers import wait_until
 
@@ -71,19 +82,19 @@ def test_timeout_overrides_longer_socket_timeout(servers):
     for server in servers:
         server.freeze()
     begin = now()
-    assert refusal(dlm, timeout=0.1).reason == "unavailable"
-    assert now() - begin < PROMPT
+    assert assert_refused(dlm, timeout=0.1).reason == "unavailable"
+    assert now() - begin < HANG_TIMEOUT
 
 
 @pytest.mark.timing
-def test_slow_servers_are_not_reported_as_outage(servers, through):
-    proxies = [through(server) for server in servers]
+def test_slow_servers_are_not_reported_as_outage(servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
     dlm = Redlock([proxy.url for proxy in proxies], retry_delay=0.001)
     warm(dlm, servers)
     occupy(servers)
     for proxy in proxies:
         proxy.delay = 0.05
-    assert refusal(dlm, timeout=1).reason == "timeout"
+    assert assert_refused(dlm, timeout=1).reason == "timeout"
 
 
 def test_async_on_lost_is_rejected(servers, dlm):
@@ -125,8 +136,8 @@ signal.signal(signal.SIGALRM, interrupt)
 
 @pytest.mark.timing
 @pytest.mark.parametrize("renew", [True, False])
-def test_interrupted_release_during_extend_completes(servers, through, renew):
-    proxies = [through(server) for server in servers]
+def test_interrupted_release_during_extend_completes(servers, make_proxy, renew):
+    proxies = [make_proxy(server) for server in servers]
     with Program(
         LIMIT
         + textwrap.dedent("""
@@ -163,8 +174,8 @@ def test_interrupted_release_during_extend_completes(servers, through, renew):
 
 
 @pytest.mark.timing
-def test_signal_during_renewal_leaves_no_keys(servers, through):
-    proxies = [through(server) for server in servers]
+def test_signal_during_renewal_leaves_no_keys(servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
     for proxy in proxies:
         proxy.delay = 0.05
     output = run(
@@ -237,9 +248,9 @@ def test_signal_handler_can_release_during_lost_wait(servers):
 
 
 @pytest.mark.timing
-def test_signal_handler_can_release_during_extend(servers, through):
+def test_signal_handler_can_release_during_extend(servers, make_proxy):
     """One server has replied that it lost the lock. The extension would restore it there once a majority has agreed."""
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
 
     def interrupt(*_):
         for proxy in proxies:
@@ -325,7 +336,7 @@ def test_ctrl_c_interrupts_acquire(servers):
         """,
         *(server.url for server in servers),
     ) as program:
-        wait_until(lambda: any(server.waiters() for server in servers), 3 * PROMPT)
+        wait_until(lambda: any(server.waiters() for server in servers), 3 * HANG_TIMEOUT)
         program.interrupt()
         assert program.hear() == "interrupted"
         assert program.finish()[0] == 0

@@ -10,7 +10,7 @@ import pytest
 from redlock import FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._core.types import digest
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, is_native, refusal, take
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, assert_refused, held, is_native, take
 from support.servers import wait_until
 
 SHORT = 1.5  # seconds
@@ -54,7 +54,7 @@ def all_have(stores, key, name="r"):
 def test_lock_is_exclusive_until_unlocked(dlm, stores):
     lock = dlm.lock("r", TTL)
     all_have(stores, lock.key)
-    assert refusal(dlm, timeout=0).reason == "contended"
+    assert assert_refused(dlm, timeout=0).reason == "contended"
     dlm.unlock(lock._replace(key=b"another"))
     assert dlm.locked("r")
     assert TTL < dlm.extend(lock, 2 * TTL).validity < 2 * TTL
@@ -99,7 +99,7 @@ def test_only_minority_failure_is_tolerated(dlm, stores, kill, caplog):
         dlm.unlock(dlm.extend(dlm.lock("r", TTL), TTL))
     assert caplog.text.count("it cannot grant locks") == 1
     kill(2)
-    assert refusal(dlm, timeout=0).reason == "unavailable"
+    assert assert_refused(dlm, timeout=0).reason == "unavailable"
     with pytest.raises(QuorumUnavailable):
         dlm.locked("r")
     all_have(stores[1:2], None)
@@ -141,7 +141,7 @@ def test_retry_delays_match_redlock_py(dlm, stores):
 
 def test_mutual_exclusion_between_waiters(dlm):
     def work(number):
-        with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT):
+        with dlm.mutex("r", ttl=TTL_SECONDS, renew=False, timeout=HANG_TIMEOUT):
             steps.append(number)
             time.sleep(0.005)
             steps.append(number)

@@ -13,8 +13,8 @@ import pytest
 import redis
 
 from redlock import AsyncRedlock, Redlock
-from support.clients import Own
-from support.locks import TTL, TTL_SECONDS, amanager, awarm, held, manager, nothing_left, refusal, take, warm
+from support.clients import CustomClient
+from support.locks import TTL, TTL_SECONDS, amanager, assert_refused, awarm, held, manager, nothing_left, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
 
@@ -34,7 +34,7 @@ def disconnected(servers, timeout=4):
 def test_close_disconnects_callers_waiters_and_renewals(interface, servers):
     dlm = interface.manager(servers)
     with dlm.mutex("r", ttl=3):
-        refusal(dlm, timeout=0.1)
+        assert_refused(dlm, timeout=0.1)
         wait_until(lambda: dlm.stats().extended)
     close(dlm)
     disconnected(servers)
@@ -87,8 +87,8 @@ def test_closed_manager_reconnects(interface, servers, method):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("is_released", [False, True])
-def test_close_flushes_commands_to_slow_master(interface, servers, through, is_released):
-    slow = through(servers[0])
+def test_close_flushes_commands_to_slow_master(interface, servers, make_proxy, is_released):
+    slow = make_proxy(servers[0])
     dlm = interface.manager([slow, *servers[1:]])
     warm(dlm, servers)
     slow.delay = 0.2
@@ -113,8 +113,8 @@ def test_frozen_master_receives_release_after_close(interface, servers):
 
 
 @pytest.mark.timing
-def test_close_disconnects_unresponsive_master(interface, servers, through):
-    proxy = through(servers[0])
+def test_close_disconnects_unresponsive_master(interface, servers, make_proxy):
+    proxy = make_proxy(servers[0])
     dlm = interface.manager([proxy, *servers[1:]], retry_count=1)
     warm(dlm, servers)
     # The reply to the last release must have passed the proxy. Otherwise the manager keeps retrying that release.
@@ -138,7 +138,7 @@ def test_async_with_closes(servers):
     asyncio.run(main())
 
 
-@pytest.mark.parametrize("client_class", [redis.Redis, Own])
+@pytest.mark.parametrize("client_class", [redis.Redis, CustomClient])
 def test_close_leaves_caller_clients_open(servers, client_class):
     with client_class.from_url(servers[0].url) as mine:
         before = mine.client_id()
@@ -163,7 +163,7 @@ def test_manager_per_block_does_not_leak_descriptors(interface, servers, closes)
     assert max(counts) - counts[0] < 40
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_closed_managers_respect_max_connections(masters):
     (server,) = masters(1)
@@ -200,7 +200,7 @@ def test_close_disconnects_driver_after_burst(masters):
         thread.start()
     for thread in threads:
         thread.join()
-    refusal(dlm, 0, timeout=0.05)
+    assert_refused(dlm, 0, timeout=0.05)
     dlm.close()
     wait_until(lambda: not ids([server]), 2)
 
@@ -223,8 +223,8 @@ def test_repeated_lifespan_reuses_connection(masters):
 
 
 @pytest.mark.parametrize("api", [Redlock, AsyncRedlock])
-def test_closing_a_copy_leaves_original_connected(masters, through, api):
-    proxy = through(masters(1)[0])
+def test_closing_a_copy_leaves_original_connected(masters, make_proxy, api):
+    proxy = make_proxy(masters(1)[0])
     dlm = api([proxy.url])
 
     async def main():

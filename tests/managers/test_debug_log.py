@@ -10,12 +10,12 @@ import pytest
 
 from redlock import Redlock
 from redlock._redlock import sync_debug_log
-from support.command import redlock_, urls
+from support.command import run_cli, urls
 from support.locks import TTL, TTL_SECONDS, take
 from support.programs import run
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 
 def test_rounds_votes_and_reconnects_are_logged(interface, spawn, caplog):
@@ -124,8 +124,8 @@ def test_exit_while_daemon_thread_is_logging(level):
 
 @pytest.mark.slow
 def test_cli_verbose_logs_to_stderr(servers):
-    code, key, log = redlock_("-v", *urls(servers), "lock", "r", "60000")
+    code, key, log = run_cli("-v", *urls(servers), "lock", "r", "60000")
     assert code == 0
     assert 'DEBUG lock "r": acquired' in log
     assert key.strip() not in log
-    assert 'DEBUG release "r"' in redlock_(*urls(servers), "unlock", "r", key.strip(), "--verbose")[2]
+    assert 'DEBUG release "r"' in run_cli(*urls(servers), "unlock", "r", key.strip(), "--verbose")[2]

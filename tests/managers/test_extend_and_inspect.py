@@ -5,7 +5,7 @@ import time
 import pytest
 
 from redlock import Lock, LockContended, LockLost
-from support.locks import PROMPT, TTL, TTL_SECONDS, held, manager, nothing_left, refusal, take
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, assert_refused, held, manager, nothing_left, take
 from support.servers import wait_until
 
 
@@ -23,7 +23,7 @@ def acquire_everywhere(dlm, servers, *names):
     return lease
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_extend_updates_ttl_and_validity(servers, dlm):
     lock = dlm.lock("r", TTL)
     wait_until(lambda: held(servers) == [lock.key] * 3)
@@ -34,7 +34,7 @@ def test_extend_updates_ttl_and_validity(servers, dlm):
     wait_until(lambda: all(server.admin.pttl("r") > TTL for server in servers))
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_extend_does_not_recreate_lost_lock(servers, dlm):
     lock = acquire_everywhere(dlm, servers, b"r")
     for server in servers[:2]:
@@ -45,7 +45,7 @@ def test_extend_does_not_recreate_lost_lock(servers, dlm):
     assert held(servers)[:2] == [None, None]
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_extend_does_not_affect_other_holder(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=TTL)
@@ -56,12 +56,12 @@ def test_extend_does_not_affect_other_holder(servers, dlm):
     assert all(server.admin.pttl("r") <= TTL for server in servers)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_extend_restores_key_on_minority(servers, dlm):
     lock = acquire_everywhere(dlm, servers, b"r")
     servers[0].admin.delete("r")
     # Retry, because this master's reply may arrive after the quorum has decided.
-    deadline = time.monotonic() + PROMPT
+    deadline = time.monotonic() + HANG_TIMEOUT
     while not held(servers)[0] and time.monotonic() < deadline:
         lock.extend()
     assert held(servers) == [lock.key] * 3
@@ -83,7 +83,7 @@ def test_extend_tolerates_minority_failure(servers, dlm):
     assert not dlm.extend(Lock(0, "r", lock.key), TTL)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_multi_name_acquire_and_release(servers, dlm):
     lock = take(dlm, [b"a", b"b", b"c"], ttl=TTL_SECONDS, renew=False)
     wait_until(lambda: {server.get(name) for server in servers for name in "abc"} == {lock.key})
@@ -96,7 +96,7 @@ def test_multi_name_acquire_is_all_or_nothing(servers, dlm, timed):
         server.admin.set("b", "another", px=TTL)
     with pytest.raises(LockContended):
         take(dlm, ["a", "b", "c"], ttl=TTL_SECONDS, renew=False, timeout=0)
-    wait_until(lambda: all(server.keys() == {b"b"} for server in servers), 0 if timed else PROMPT)
+    wait_until(lambda: all(server.keys() == {b"b"} for server in servers), 0 if timed else HANG_TIMEOUT)
 
 
 def test_multi_name_extend_is_all_or_nothing(servers, dlm):
@@ -112,11 +112,11 @@ def test_timeout_bounds_retries(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=TTL)
     begin = time.monotonic()
-    assert refusal(dlm, timeout=0.3).reason == "timeout"
-    assert 0.3 <= time.monotonic() - begin < PROMPT
+    assert assert_refused(dlm, timeout=0.3).reason == "timeout"
+    assert 0.3 <= time.monotonic() - begin < HANG_TIMEOUT
 
 
 def test_acquire_succeeds_if_lock_expires_in_time(servers, dlm):
     for server in servers:
         server.admin.set("r", "another", px=200)
-    take(dlm, timeout=PROMPT).release()
+    take(dlm, timeout=HANG_TIMEOUT).release()

@@ -10,7 +10,7 @@ from redlock import Lock
 from support.locks import TTL, nothing_left, occupy, take
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 
 def use_everything(dlm, server, name):
@@ -39,7 +39,7 @@ def use_everything(dlm, server, name):
 
 
 @pytest.mark.parametrize("names", [1, pytest.param(12, marks=pytest.mark.slow)])
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_calls_leak_no_server_resources(interface, spawn, names):
     server = spawn()
     dlm = interface.redlock([server.url])
@@ -52,9 +52,9 @@ def test_calls_leak_no_server_resources(interface, spawn, names):
 
 
 @pytest.mark.slow
-def test_release_racing_last_read_leaves_no_tracking_entry(interface, spawn, through):
+def test_release_racing_last_read_leaves_no_tracking_entry(interface, spawn, make_proxy):
     server = spawn()
-    slow = through(server)
+    slow = make_proxy(server)
     slow.delay_requests = 0.1
     waiter = interface.redlock([slow.url], retry_delay=1)
     direct = interface.redlock([server.url])

@@ -15,12 +15,12 @@ import redis
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
 from support import programs
-from support.locks import TTL, held, manager, nothing_left, occupy, refusal, take, warm
+from support.locks import TTL, assert_refused, held, manager, nothing_left, occupy, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
 from support.topology import Cluster
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 ME = f"{socket.gethostname()}:{os.getpid()}"
 
@@ -41,7 +41,7 @@ def hold_permits(dlm, name, permits, keep):
 # -- status ------------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("fencing", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_status_reports_host_pid_and_acquisition_time(interface, servers, fencing):
     dlm = interface.manager(servers)
@@ -127,7 +127,7 @@ def test_status_reports_blocking_minority_keys(servers, timed):
     dlm = manager(servers)
     assert [dlm.status("r").servers, dlm.locks()[0].servers, dlm.locked("r")] == [1, 1, False]
     if timed:
-        assert "it was held, or other waiters were ahead" in str(refusal(dlm, timeout=0.05))
+        assert "it was held, or other waiters were ahead" in str(assert_refused(dlm, timeout=0.05))
 
 
 def test_status_reports_majority_ttl(servers):
@@ -153,10 +153,10 @@ def test_status_reports_min_hold(interface, servers, timed):
         assert dlm.status("r").holders[0].state == "held"
     assert [(each.owner, each.holders[0].state) for each in (dlm.status("r"), *dlm.locks())] == [(ME, "min_hold")] * 2
     if timed:  # the holder lookup has 100 ms
-        assert f"the min_hold of {ME}" in str(refusal(dlm, timeout=0.05))
+        assert f"the min_hold of {ME}" in str(assert_refused(dlm, timeout=0.05))
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize(
     "write, found",
     [
@@ -182,7 +182,7 @@ def test_foreign_key_blocks_but_is_not_listed_or_deleted(interface, servers, wri
     assert dlm.locked("r")
     assert dlm.locks() == []
     for fencing in (False, True):
-        assert isinstance(refusal(dlm, timeout=0.05, fencing=fencing), LockContended)
+        assert isinstance(assert_refused(dlm, timeout=0.05, fencing=fencing), LockContended)
     with pytest.raises(
         ValueError, match=f'not look like a lock .* it is a {found} that .*:{servers[0].port}/0.* DEL "r"$'
     ) as caught:
@@ -264,7 +264,7 @@ def test_force_release_with_acl_limited_to_permits(masters):
 
 
 @pytest.mark.slow
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_locks_are_listed_oldest_first(interface, servers):
     for server in servers:
         pipeline = server.admin.pipeline(transaction=False)
@@ -345,7 +345,7 @@ def test_listing_with_memory_servers_and_custom_clients(interface, masters, time
         assert [each.owner for each in (memory.status("r"), *memory.locks())] == ["me", "me"]
         if timed:  # the holder lookup has 100 ms
             with ThreadPoolExecutor() as pool:
-                assert "held by me" in str(pool.submit(refusal, Redlock(in_memory), timeout=0.01).result())
+                assert "held by me" in str(pool.submit(assert_refused, Redlock(in_memory), timeout=0.01).result())
 
     class Own(redis.Redis):
         def set(self, *args, **kwargs):
@@ -378,12 +378,12 @@ def test_contended_error_reports_holder_and_age(interface, servers, permits):
 
 
 @pytest.mark.timing
-def test_contended_error_skips_unresponsive_server(interface, masters, through):
+def test_contended_error_skips_unresponsive_server(interface, masters, make_proxy):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     dlm = interface.manager([SimpleNamespace(url=f"{proxy.url}?socket_timeout=30")])
     with manager([server]).mutex("r"), ThreadPoolExecutor() as pool:
-        error = pool.submit(refusal, dlm, timeout=0.9)
+        error = pool.submit(assert_refused, dlm, timeout=0.9)
         wait_until(lambda: manager([server]).status("r").waiting)
         proxy.mode = Mode.SWALLOW
         assert "it was held, or other waiters were ahead" in str(error.result(timeout=10))

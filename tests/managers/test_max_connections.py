@@ -16,14 +16,14 @@ from redlock import AsyncRedlock, Redlock
 from support.locks import TTL, nothing_left
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 
 @pytest.fixture
-def proxy(masters, through):
+def proxy(masters, make_proxy):
     """A server with a few milliseconds of latency, so that calls overlap."""
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     proxy.delay = 0.003
     yield proxy
     nothing_left([server])
@@ -106,8 +106,8 @@ def test_limit_covers_threads_loops_waiters_and_renewals(proxy, limit):
 
 
 @pytest.mark.slow
-def test_limit_is_shared_across_guard_settings(spawn, through):
-    proxy = through(spawn("--appendfsync", "always", aof=True))  # so the guard lets it vote immediately
+def test_limit_is_shared_across_guard_settings(spawn, make_proxy):
+    proxy = make_proxy(spawn("--appendfsync", "always", aof=True))  # so the guard lets it vote immediately
     managers = [Redlock([f"{proxy.url}?max_connections=4"], 1, restart_guard=guard) for guard in (False, True)]
     with at_most(4, proxy):
         in_threads(2, lambda number: [lock_often(managers[number], f"m{number}") for _ in range(3)])

@@ -23,7 +23,7 @@ from redlock import (
 )
 from redlock._redlock import EXTEND_SCRIPT
 from redlock.testing import MemoryServer, MemoryServers
-from support.locks import PROMPT, TTL, TTL_SECONDS, atake, take
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, atake, take
 from support.loops import run
 from support.servers import wait_until
 
@@ -140,7 +140,7 @@ def test_advance_wakes_loss_waiter(redlock_servers):
     threading.Timer(0.05, redlock_servers.advance, (61,)).start()
     start = time.monotonic()
     assert lease.lost.wait(30)
-    assert time.monotonic() - start < PROMPT
+    assert time.monotonic() - start < HANG_TIMEOUT
 
 
 @pytest.mark.usefixtures("_no_polling")
@@ -154,7 +154,7 @@ def test_lost_lease_cancels_block(redlock_servers, renew, result):
             await asyncio.sleep(AN_HOUR)
 
     with pytest.raises(LockLost) as caught:
-        result(asyncio.wait_for(work(), PROMPT))
+        result(asyncio.wait_for(work(), HANG_TIMEOUT))
     assert caught.value.reason == ("unavailable" if renew else "expired")
 
 
@@ -237,7 +237,7 @@ def test_waiter_acquires_after_release(redlock_servers):
     dlm = Redlock(redlock_servers, retry_delay=0.01)
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     threading.Timer(0.05, lease.release).start()
-    assert take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=PROMPT)
+    assert take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=HANG_TIMEOUT)
 
 
 # -- servers that are down ---------------------------------------------------------------------------------------------
@@ -317,7 +317,7 @@ def test_redlock_servers_fixture_is_reset_for_each_test(redlock_servers):
     assert not any(server.get("r") for server in redlock_servers)
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_unused_pytest_plugin_does_not_import_redis_py():
     """Every run of pytest imports it in an environment that has this package."""
@@ -338,7 +338,7 @@ def test_import_before_pytest_starts(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 def test_memory_url_is_reset_without_fixture(tmp_path):
     source = """if True:
         import pytest, redlock

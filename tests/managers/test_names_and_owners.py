@@ -209,10 +209,10 @@ def test_force_release_frees_abandoned_lock(interface, delegates, servers):
 
 @pytest.mark.slow
 @also_through_delegates
-def test_force_release_waits_for_slow_server(interface, delegates, servers, through, caplog):
+def test_force_release_waits_for_slow_server(interface, delegates, servers, make_proxy, caplog):
     manager(servers).lock("r", TTL)
     wait_until(lambda: None not in held(servers))
-    slow = through(servers[2])
+    slow = make_proxy(servers[2])
     slow.delay_requests = 0.02
 
     dlm = interface.manager([*servers[:2], slow], delegates=delegates)

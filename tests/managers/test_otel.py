@@ -283,7 +283,7 @@ def test_hook_is_called_for_every_operation(masters, make):
     ]
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 @also_through_delegates
 def test_call_fails_if_lock_expires_during_hook(servers, interface, delegates):

@@ -9,7 +9,7 @@ import pytest
 from redlock import CannotObtainLock, Lock, LockContended, QuorumUnavailable
 from support.clients import also_through_delegates
 from support.locks import TTL, TTL_SECONDS, held, nothing_left, occupy, take
-from support.scripted import Late
+from support.scripted import DelayedReply
 from support.servers import wait_until
 
 
@@ -115,7 +115,7 @@ def test_calls_tolerate_minority_failure(interface, delegates, servers):
 @pytest.mark.timing
 @pytest.mark.parametrize("interface", ["threads"], indirect=True)  # otherwise the engine stops waiting earlier
 def test_grant_after_ttl_is_reported(interface, scripted):
-    server = scripted(lambda command: Late(0.2, b"+OK\r\n") if command.name == "SET" else None)
+    server = scripted(lambda command: DelayedReply(0.2, b"+OK\r\n") if command.name == "SET" else None)
 
     dlm = interface.manager([server], delegates=True)
     with pytest.raises(CannotObtainLock, match="the TTL elapsed before a majority replied"):

@@ -13,17 +13,17 @@ from support import programs
 from support.locks import atake, nothing_left, take, warm
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 TTL = 60_000  # ms: longer than these tests take on a slow machine
 TTL_SECONDS = TTL / 1000
 
 
 @pytest.mark.timing
-def test_burst_of_fenced_calls_keeps_connection(masters, through):
+def test_burst_of_fenced_calls_keeps_connection(masters, make_proxy):
     """Their replies arrive together, and are longer than what a server may send without a request."""
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     names = [f"r{number}" for number in range(3000)]
 
     async def main():

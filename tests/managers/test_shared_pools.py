@@ -15,7 +15,7 @@ import redis
 
 from redlock import AsyncRedlock, Redlock
 from redlock._redlock import close_unused
-from support.locks import PROMPT, TTL, held, manager, warm
+from support.locks import HANG_TIMEOUT, TTL, held, manager, warm
 from support.servers import wait_until
 
 
@@ -44,7 +44,7 @@ def test_manager_per_call_reuses_connections(three, timed):
     servers, first = three
     for _ in range(20):
         lock_and_unlock(manager(servers))
-    wait_until(lambda: ids(servers) == first, 0 if timed else PROMPT)  # after a stall, the driver connects too
+    wait_until(lambda: ids(servers) == first, 0 if timed else HANG_TIMEOUT)  # after a stall, the driver connects too
 
 
 @pytest.mark.skipif(not redis.Connection().socket_keepalive, reason="this redis-py has no keepalive by default")
@@ -60,7 +60,7 @@ def test_manager_per_call_reuses_connections(three, timed):
 def test_connections_are_shared_across_item_types(three, make, timed):
     servers, first = three
     lock_and_unlock(make([server.url for server in servers]))
-    wait_until(lambda: ids(servers) == first, 0 if timed else PROMPT)  # after a stall, the driver connects too
+    wait_until(lambda: ids(servers) == first, 0 if timed else HANG_TIMEOUT)  # after a stall, the driver connects too
 
 
 def test_outage_is_logged_once_for_all_managers(masters, caplog):
@@ -329,11 +329,11 @@ def test_event_loop_keeps_few_unused_connections(masters):
 
 
 @pytest.mark.slow
-@pytest.mark.once
-def test_manager_deletion_during_slow_authentication(masters, through):
+@pytest.mark.one_python
+def test_manager_deletion_during_slow_authentication(masters, make_proxy):
     """The destructor holds the GIL and must not block, because the driver may wait for the GIL to poll for replies."""
     servers = masters(3)
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
 
     class Slow(redis.CredentialProvider):
         def get_credentials(self):
@@ -352,8 +352,8 @@ def test_manager_deletion_during_slow_authentication(masters, through):
 
 
 @pytest.mark.timing
-def test_unreleased_locks_share_high_latency_connections(servers, through, interface):
-    slow = through(servers[0])
+def test_unreleased_locks_share_high_latency_connections(servers, make_proxy, interface):
+    slow = make_proxy(servers[0])
     slow.delay = 0.1
     dlm, locks = interface.manager([slow, *servers[1:]]), []
     before = len(servers[1].connections())

@@ -14,7 +14,7 @@ import pytest
 
 from redlock import LockContended, LockLost, Redlock
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, amanager, held, manager
+from support.locks import HANG_TIMEOUT, amanager, held, manager
 from support.loops import run
 from support.servers import wait_until
 
@@ -37,7 +37,7 @@ def hung_in(lock):
     with ThreadPoolExecutor(1) as thread, contextlib.ExitStack() as block:
 
         def there(function):
-            return thread.submit(function).result(PROMPT)
+            return thread.submit(function).result(HANG_TIMEOUT)
 
         yield there(partial(block.enter_context, lock)), there
         with pytest.raises(LockLost):
@@ -96,7 +96,7 @@ def test_skip_if_locked_runs_again_after_max_hold(masters):
         return work()
 
     with ThreadPoolExecutor(1) as pool:
-        hung = pool.submit(job, partial(may_end.wait, PROMPT))
+        hung = pool.submit(job, partial(may_end.wait, HANG_TIMEOUT))
         wait_until(lambda: server.get("r"))
         wait_until(lambda: job(lambda: "done"), 3)
         may_end.set()
@@ -229,7 +229,7 @@ def test_abandoned_generator_does_not_block_next_request(masters, max_hold):
     if max_hold is None:
         dlm.force_release("r")
         assert not first.owned()
-    assert first.lost.wait(PROMPT)
+    assert first.lost.wait(HANG_TIMEOUT)
     contextvars.Context().run(next_request)
 
 
@@ -341,7 +341,7 @@ def test_unrenewed_task_is_canceled_when_successor_enters(masters):
     async def first(has_entered):
         async with mutex:
             has_entered.set()
-            await asyncio.sleep(PROMPT)
+            await asyncio.sleep(HANG_TIMEOUT)
 
     async def main():
         task = asyncio.create_task(first(has_entered := asyncio.Event()))

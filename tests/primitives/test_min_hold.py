@@ -9,12 +9,12 @@ import pytest
 
 from redlock import Lease, Lock, LockContended, LockLost, Redlock
 from redlock.testing import MemoryServers
-from support.command import redlock_, urls
+from support.command import run_cli, urls
 from support.locks import held, manager, nothing_left, take, warm
 from support.programs import Program
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 
 def left(servers):
@@ -36,9 +36,9 @@ def test_release_keeps_remaining_min_hold(servers, interface, ttl):
 
 
 @pytest.mark.timing
-def test_outage_during_release_does_not_lengthen_min_hold(masters, through):
+def test_outage_during_release_does_not_lengthen_min_hold(masters, make_proxy):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     with manager([proxy]).mutex("r", min_hold=100):
         end = time.monotonic() + 100
         time.sleep(0.3)
@@ -132,4 +132,4 @@ def test_job_runs_once_per_period_in_memory():
 
 @pytest.mark.slow
 def test_cli_min_hold_blocks_second_run(servers):
-    assert [redlock_(*urls(servers), "run", "--min-hold", "5m", "r", "--", "true")[0] for _ in range(2)] == [0, 75]
+    assert [run_cli(*urls(servers), "run", "--min-hold", "5m", "r", "--", "true")[0] for _ in range(2)] == [0, 75]

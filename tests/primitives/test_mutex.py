@@ -16,9 +16,9 @@ import redlock
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core.registry import Registry
 from redlock.testing import MemoryServers
-from support.locks import PROMPT, TTL, manager, nothing_left, occupy, patient
+from support.locks import HANG_TIMEOUT, TTL, manager, nothing_left, occupy, with_long_timeout
 from support.programs import run
-from support.scripted import NIL, Late
+from support.scripted import NIL, DelayedReply
 from support.servers import wait_until
 
 
@@ -236,21 +236,21 @@ SINGLE_ATTEMPTS = {
 @pytest.mark.parametrize("call", SINGLE_ATTEMPTS)
 def test_failed_attempt_releases_without_awaiting_reply(interface, scripted, call, count):
     def script(command):
-        return NIL if command.name == "SET" else Late(10 * PROMPT, NIL) if b"r" in command.words else None
+        return NIL if command.name == "SET" else DelayedReply(10 * HANG_TIMEOUT, NIL) if b"r" in command.words else None
 
     servers = [scripted(script) for _ in range(count)]
-    dlm = interface.redlock([f"{server.url}?socket_timeout={10 * PROMPT}" for server in servers], 1, 0.01)
+    dlm = interface.redlock([f"{server.url}?socket_timeout={10 * HANG_TIMEOUT}" for server in servers], 1, 0.01)
     start = time.monotonic()
     assert SINGLE_ATTEMPTS[call](dlm) is False
-    assert time.monotonic() - start < PROMPT
+    assert time.monotonic() - start < HANG_TIMEOUT
     asked = [server for server in servers if server.named("SET")]
     wait_until(lambda: all(server.named("EVAL") and b"r" in server.named("EVAL")[-1].words for server in asked))
 
 
-def test_failed_multi_name_attempt_waits_for_rollback(interface, masters, through):
+def test_failed_multi_name_attempt_waits_for_rollback(interface, masters, make_proxy):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     proxy.delay_requests = 0.05
     occupy([server])
-    assert not interface.manager([patient(proxy)]).mutex(["q", "r"]).acquire(blocking=False)
+    assert not interface.manager([with_long_timeout(proxy)]).mutex(["q", "r"]).acquire(blocking=False)
     assert server.keys() == {b"r"}

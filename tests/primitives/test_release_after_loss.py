@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, LockLost, Redlock
-from support.locks import manager, patient
+from support.locks import manager, with_long_timeout
 from support.servers import wait_until
 
 LOCKS = {
@@ -63,7 +63,7 @@ def test_lost_lock_keeps_others_out_until_release(server, lock, caplog):
 
 @pytest.mark.parametrize("next_caller", ["same thread", "another thread"])
 def test_any_thread_can_release_after_loss(server, next_caller):
-    mutex = manager([patient(server)]).mutex("r")
+    mutex = manager([with_long_timeout(server)]).mutex("r")
     with ThreadPoolExecutor(1) as first, ThreadPoolExecutor(1) as second:
         pool = first if next_caller == "same thread" else second
         first.submit(mutex.acquire).result()
@@ -78,7 +78,7 @@ def test_any_thread_can_release_after_loss(server, next_caller):
 
 
 def test_successor_waits_for_late_release(server, caplog):
-    mutex = manager([patient(server)]).mutex("r")
+    mutex = manager([with_long_timeout(server)]).mutex("r")
     with ThreadPoolExecutor(1) as pool:
         pool.submit(mutex.acquire).result()
         server.admin.flushall()

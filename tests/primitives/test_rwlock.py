@@ -22,8 +22,8 @@ from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Re
 from redlock._core import reads
 from redlock._redlock import SHARED_MARKER, SHARED_SCRIPT
 from redlock.testing import MemoryServers
-from support.clients import Own
-from support.locks import PROMPT, TTL, amanager, held, manager, nothing_left, occupy, take, warm
+from support.clients import CustomClient
+from support.locks import HANG_TIMEOUT, TTL, amanager, held, manager, nothing_left, occupy, take, warm
 from support.loops import run
 from support.programs import Program
 from support.servers import wait_until
@@ -120,11 +120,11 @@ def test_foreign_lock_excludes_readers(masters, command, timed):
 
 
 @pytest.mark.timing
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("side", ["read", "write"])
-def test_script_text_is_sent_once_per_connection(interface, masters, through, side):
+def test_script_text_is_sent_once_per_connection(interface, masters, make_proxy, side):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     lock = getattr(interface.manager([proxy]).rwlock("r"), side)
 
     def texts_in_a_block():
@@ -149,10 +149,10 @@ def test_lock_is_free_only_after_last_reader(client):
 
 
 def test_writers_are_exclusive_under_contention(client, pool):
-    inside, snapshots, start, writers_done = [], [], threading.Barrier(8, timeout=PROMPT), threading.Event()
+    inside, snapshots, start, writers_done = [], [], threading.Barrier(8, timeout=HANG_TIMEOUT), threading.Event()
 
     def work(side, turns):
-        lock = getattr(client().rwlock("r", timeout=PROMPT), side)
+        lock = getattr(client().rwlock("r", timeout=HANG_TIMEOUT), side)
         start.wait()
         for _ in turns:
             with lock:
@@ -196,7 +196,7 @@ def test_every_caller_makes_progress_under_contention(client, pool):
 # -- deadlines ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 def test_read_lock_is_renewed(interface, servers):
     """Redisson 1604."""
     with interface.manager(servers).rwlock("r", ttl=1.5).read:
@@ -204,7 +204,7 @@ def test_read_lock_is_renewed(interface, servers):
         assert not can_write(manager(servers))
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 def test_short_read_does_not_shorten_long_read(client):
     """Redisson 3.11.1."""
     with client().rwlock("r", renew=False).read:
@@ -251,7 +251,7 @@ def test_in_memory_readers_renew_and_expire():
         servers.lose("r")
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_in_memory_servers_match_lua_script(masters):
     """The TTLs are far apart, so that the duration of this test makes no difference."""
@@ -276,7 +276,7 @@ def test_in_memory_servers_match_lua_script(masters):
 # -- fairness ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_waiting_writer_blocks_new_readers_but_not_renewal(client, pool):
     """Redisson 5379, and Symfony."""
@@ -378,9 +378,9 @@ def test_queued_readers_enter_together_before_later_writer(servers, pool, proces
 
 
 @pytest.mark.timing
-def test_readers_of_one_process_enter_in_few_round_trips(masters, through):
+def test_readers_of_one_process_enter_in_few_round_trips(masters, make_proxy):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     proxy.delay = 0.02
 
     async def main():
@@ -434,7 +434,7 @@ def test_neither_side_starves(masters, pool, busy, other, setting):
 
 
 @pytest.mark.slow
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("side", ["read", "write"])
 def test_wait_leaks_no_tracking_entries(masters, side):
     (server,) = masters(1)
@@ -545,7 +545,7 @@ def test_read_outside_block_waits_for_writer_and_warns(client, pool, caplog):
 
 
 @pytest.mark.timing
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_read_lock_is_renewed_at_maxmemory(spawn):
     server = spawn("--maxmemory-policy", "noeviction")
     with manager([server]).rwlock("r", ttl=1.5).read as lease:
@@ -591,7 +591,7 @@ def test_upgrade_raises(servers):
 
 
 def test_write_after_handing_off_read(servers, caplog):
-    rw, has_entered = manager(servers).rwlock("r", timeout=PROMPT), threading.Event()
+    rw, has_entered = manager(servers).rwlock("r", timeout=HANG_TIMEOUT), threading.Event()
 
     def work(lease):
         with lease:
@@ -599,7 +599,7 @@ def test_write_after_handing_off_read(servers, caplog):
             time.sleep(0.2)
 
     threading.Thread(target=work, args=[rw.read.acquire()]).start()
-    assert has_entered.wait(PROMPT)
+    assert has_entered.wait(HANG_TIMEOUT)
     with rw.write:
         assert "already holds the lock" not in caplog.text
 
@@ -763,7 +763,7 @@ def test_read_fails_fast_without_acl_permissions(masters, denied):
     nothing_left([server])
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_release_without_evalsha_reaches_frozen_server(masters):
     (server,) = masters(1)
@@ -798,7 +798,7 @@ def test_acl_for_key_prefix_is_sufficient(masters, pool):
 def test_custom_clients_are_rejected(masters):
     (server,) = masters(1)
     with pytest.raises(NotImplementedError, match="cannot create read-write lock 'r': custom clients are not"):
-        Redlock([Own(port=server.port)]).rwlock("r")
+        Redlock([CustomClient(port=server.port)]).rwlock("r")
 
 
 def test_writer_cannot_use_shared_marker(servers):

@@ -17,7 +17,7 @@ from support.programs import Program
 SECONDS = float(os.environ.get("STORM_SECONDS") or 2)
 SEED = int(os.environ.get("SEED") or 1)  # `make` passes an empty value
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 SET_UP = """
 seed, seconds, urls = int(sys.argv[1]), float(sys.argv[2]), sys.argv[3:]

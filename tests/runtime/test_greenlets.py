@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from support.locks import TTL, manager, nothing_left, occupy, patient
+from support.locks import TTL, manager, nothing_left, occupy, with_long_timeout
 from support.programs import run
 
 LIBRARIES = {
@@ -86,7 +86,7 @@ for waiters in range(1, 21):
     descriptors.append(len(os.listdir("/proc/self/fd")))
 say(descriptors[-1] - descriptors[0])
 """
-    assert program(source, [patient(server)]) == ["0"]
+    assert program(source, [with_long_timeout(server)]) == ["0"]
 
 
 @also_with_custom_values
@@ -128,7 +128,7 @@ say(while_held)
     assert len({server.get("r") for server in servers} - {None}) == 1
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 @pytest.mark.linux("epoll")
 def test_no_spurious_wakeup_after_lock_or_unlock(program, masters):
@@ -152,7 +152,7 @@ say(short)
     assert output == ["0"]
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 @pytest.mark.parametrize("hung", [1, 2, 3])
 def test_waiting_for_hung_masters_yields(program, masters, hung):
@@ -175,7 +175,7 @@ with Ticking() as ticking:
     nothing_left(servers[hung:])
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_lock_with_host_name(program, masters):
     """The engine looks up the name in its own thread, which monkey-patching does not affect."""
@@ -193,7 +193,7 @@ say(bool(lock))
     nothing_left([server])
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_lock_with_descriptors_exhausted(program, masters):
     servers = masters(3)
@@ -367,7 +367,7 @@ say(short.lease.lost.wait())
     nothing_left(servers)
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 def test_descriptors_above_fd_setsize(program, servers):
     source = """
@@ -388,7 +388,7 @@ with dlm.mutex("r", ttl=20, timeout=10):
 MODULES = ("socket", "select", "time", "thread")
 COMMON_SUBSET = ("socket", "time")  # import grequests
 SUBSETS = [
-    pytest.param(subset, id="+".join(subset), marks=() if subset == COMMON_SUBSET else pytest.mark.once)
+    pytest.param(subset, id="+".join(subset), marks=() if subset == COMMON_SUBSET else pytest.mark.one_python)
     for size in range(1, len(MODULES) + 1)
     for subset in itertools.combinations(MODULES, size)
 ]

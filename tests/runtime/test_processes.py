@@ -43,7 +43,7 @@ def urls(places):
 # -- threads -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("workers", [16, pytest.param(64, marks=pytest.mark.slow)])
 def test_thread_mutual_exclusion(masters, workers):
     """Each thread reads a counter and writes it a little later. No increment is lost."""
@@ -146,10 +146,10 @@ def join(threads):
 
 
 @pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.slow)], ids=["plain", "tls"])
-def test_child_does_not_use_parents_connections(masters, through, fronts, authority, encrypted):
+def test_child_does_not_use_parents_connections(masters, make_proxy, make_tls_proxy, authority, encrypted):
     """Replies could go to the wrong process. Even closing messages (QUIT, a TLS alert, a shutdown) are not allowed."""
     servers = masters(3)
-    proxies = [through(fronts(server, authority.server) if encrypted else server) for server in servers]
+    proxies = [make_proxy(make_tls_proxy(server, authority.server) if encrypted else server) for server in servers]
     places = urls(proxies)
     if encrypted:
         places = [f"{url.replace('redis:', 'rediss:')}?ssl_ca_certs={authority.ca}" for url in places]
@@ -197,7 +197,7 @@ def test_child_does_not_use_parents_connections(masters, through, fronts, author
     nothing_left(servers)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_mutual_exclusion_across_forks(masters):
     """Five processes use the same manager and write to one file, which two concurrent holders would corrupt."""
     servers = masters(3)
@@ -248,10 +248,10 @@ def test_mutual_exclusion_across_forks(masters):
     [("dlm.unlock(dlm.lock('r', 20000))", b"$1\r\nr\r\n"), ("take(dlm).release()", b"rlqueue")],
     ids=["lock", "mutex"],
 )
-def test_release_is_sent_before_immediate_exit(masters, through, work, sign_of_wait):
+def test_release_is_sent_before_immediate_exit(masters, make_proxy, work, sign_of_wait):
     """If a mutex has to wait, the driver acquires the lock. The driver must then also send the release in time."""
     servers = masters(3)
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     holder = manager(servers)
     lock = holder.lock("r", TTL)
     source = f"""
@@ -585,11 +585,11 @@ def test_child_reusing_ancestors_pid_can_wait(masters):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("ends", ["handler returns", "handler exits"])
-def test_fork_in_signal_handler_leaves_wait_to_parent(masters, through, ends):
+def test_fork_in_signal_handler_leaves_wait_to_parent(masters, make_proxy, ends):
     """The child neither sends a byte on its parent's connections nor releases the lock that its parent acquires."""
     servers = masters(3)
     lock = manager(servers).lock("r", TTL)
-    proxies = [through(server) for server in servers]
+    proxies = [make_proxy(server) for server in servers]
     source = """
     import warnings
 
@@ -1004,7 +1004,7 @@ def test_close_unused_closes_orphaned_connections(masters):
 
 @pytest.mark.check  # only the optimized engine has stack frames this small
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_lock_with_64_kib_stack(masters, fronts, authority, tls):
+def test_lock_with_64_kib_stack(masters, make_tls_proxy, authority, tls):
     source = """
     def work():
         dlm = Redlock(sys.argv[1:])
@@ -1019,7 +1019,7 @@ def test_lock_with_64_kib_stack(masters, fronts, authority, tls):
     thread.join()
     """
     (server,) = masters(1)
-    url = f"{fronts(server, authority.server).url}?ssl_ca_certs={authority.ca}" if tls else server.url
+    url = f"{make_tls_proxy(server, authority.server).url}?ssl_ca_certs={authority.ca}" if tls else server.url
     assert run(source, url).strip() == "True False"
 
 
@@ -1045,7 +1045,7 @@ def test_no_memory_leak(masters):
     assert grown < 1_000_000  # ten bytes per pair
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 def test_no_descriptor_leak_while_masters_fail(masters):
@@ -1077,7 +1077,7 @@ def test_no_descriptor_leak_while_masters_fail(masters):
     nothing_left(servers[2:])
 
 
-@pytest.mark.once
+@pytest.mark.one_python
 @pytest.mark.slow
 @pytest.mark.linux("valgrind")
 @pytest.mark.skipif(shutil.which("valgrind") is None, reason="needs valgrind")

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from redlock import AsyncRedlock, Redlock
-from support.locks import TTL, occupy, patient
+from support.locks import TTL, occupy, with_long_timeout
 from support.programs import Program, run
 from support.proxy import Mode
 from support.servers import wait_until
@@ -27,19 +27,19 @@ def server(masters):
 
 
 @pytest.mark.linux("counts threads in /proc")
-def test_retries_use_one_connection_and_no_thread(server, through):
-    proxy = through(server)
+def test_retries_use_one_connection_and_no_thread(server, make_proxy):
+    proxy = make_proxy(server)
     source = """
     say(Redlock(sys.argv[1:], 5, 0.01).lock("r", 20_000), len(os.listdir("/proc/self/task")))
     """
-    assert run(source, patient(proxy).url) == "False 1\n"
+    assert run(source, with_long_timeout(proxy).url) == "False 1\n"
     assert (proxy.sets, len(proxy.links)) == (5, 1)
 
 
 @pytest.mark.parametrize("has_custom_values", [False, True])
 @pytest.mark.timing
-def test_retries_get_past_lost_handshake(server, through, has_custom_values):
-    proxy = through(server)
+def test_retries_get_past_lost_handshake(server, make_proxy, has_custom_values):
+    proxy = make_proxy(server)
     proxy.mode = Mode.SWALLOW
     dlm = Redlock([f"{proxy.url}?socket_connect_timeout=600"], 20, 0.2)
     if has_custom_values:
@@ -96,7 +96,7 @@ def test_interrupted_call_stops_counting_as_waiting(server):
     except KeyboardInterrupt:
         say(dlm.stats().waiting)
     """
-    assert run(source, patient(server).url) == "0\n"
+    assert run(source, with_long_timeout(server).url) == "0\n"
 
 
 @pytest.mark.parametrize("max_connections", [100, 1], ids=["own connection", "through the driver"])

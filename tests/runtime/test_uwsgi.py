@@ -10,7 +10,7 @@ import urllib.request
 
 import pytest
 
-from support.loop import free_port
+from support.background import free_port
 from support.servers import wait_until
 
 pytestmark = [

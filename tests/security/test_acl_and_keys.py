@@ -21,10 +21,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, TTL_SECONDS, nothing_left, take
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, nothing_left, take
 from support.programs import Program
 from support.servers import ServerKind, wait_until
-from support.tls import TlsFront
+from support.tls import TlsProxy
 
 USER, PASSWORD = "canary-user-41c7", "canary-word-9be2"
 SECRETS = (USER, PASSWORD)
@@ -86,7 +86,7 @@ def stop(server):
 STATES = {"right": restrict, "wrong password": change_password, "unknown user": lambda _: None, "down": stop}
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("state", STATES)
 @pytest.mark.parametrize("subclass", [False, True], ids=["native", "custom client"])
 def test_credentials_not_in_logs_reprs_or_output(masters, logged, recwarn, capfd, state, subclass):
@@ -150,7 +150,7 @@ def test_credentials_not_in_thread_dump(masters):
 
 @pytest.mark.linux("/proc")
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 def test_credentials_not_in_cli_arguments(masters):
     """Every user of a machine can read the arguments of a process. Only its own user can read its environment."""
     (server,) = masters(1)
@@ -175,7 +175,7 @@ def test_credentials_not_in_cli_arguments(masters):
 def test_credentials_not_sent_to_untrusted_server(masters, logged, authority, other_authority):
     (server,) = masters(1)
     restrict(server)
-    front = TlsFront(server, other_authority.server)
+    front = TlsProxy(server, other_authority.server)
     try:
         dlm = Redlock([f"{url_of(front, 'rediss')}?ssl_ca_certs={authority.ca}"], 2, 0.02)
         assert dlm.lock("lock:a", TTL) is False
@@ -187,11 +187,11 @@ def test_credentials_not_sent_to_untrusted_server(masters, logged, authority, ot
 
 
 @pytest.mark.slow
-@pytest.mark.once
-def test_tls_url_never_sends_plaintext_credentials(masters, through, logged):
+@pytest.mark.one_python
+def test_tls_url_never_sends_plaintext_credentials(masters, make_proxy, logged):
     (server,) = masters(1)
     restrict(server)
-    proxy = through(server)
+    proxy = make_proxy(server)
     dlm = Redlock([url_of(proxy, "rediss")], 2, 0.02)
     assert dlm.lock("lock:a", TTL) is False
     assert proxy.sent > 0
@@ -219,7 +219,7 @@ def replace_by_a_hash(server):
     server.admin.hset("lock:a", "field", "value")
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("spoil", [fail_to_release, replace_by_a_hash])
 def test_lock_value_is_not_logged(masters, logged, spoil):
     """Any client that knows the lock value can release the lock."""
@@ -287,7 +287,7 @@ def denied(server):
     return {entry["object"]: int(entry["count"]) for entry in server.admin.acl_log()}
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("permissions", RULES)
 def test_documented_permissions_suffice_for_locks(masters, kind, logged, permissions, timed):
     """Operators look for intruders in the ACL LOG, so it gets at most one line per command and connection."""
@@ -312,7 +312,7 @@ def expected_denials(kind, permissions):
     return {word[1:] for word in (probed | {"+evalsha"}) - words}
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_documented_permissions_suffice_for_leases(masters, kind, caplog):
     """A client can wait, be notified, extend and query. Only Valkey's DELIFEQ, a cheaper release, is denied."""
     caplog.set_level(logging.INFO)
@@ -321,7 +321,7 @@ def test_documented_permissions_suffice_for_leases(masters, kind, caplog):
     dlm = restricted_manager(server, permissions)
     lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)
     with ThreadPoolExecutor(1) as waiting:
-        other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=PROMPT, renew=False)
+        other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=HANG_TIMEOUT, renew=False)
         wait_until(lambda: server.info("tracking_total_keys") > 0)
         lease.extend()
         assert dlm.locked("lock:a")
@@ -332,7 +332,7 @@ def test_documented_permissions_suffice_for_leases(masters, kind, caplog):
     assert set(denied(server)) <= ({"delifeq"} if kind is ServerKind.VALKEY91 else set())
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("permissions", RULES)
 @pytest.mark.slow
 def test_acl_log_entries_are_documented(masters, kind, permissions):
@@ -357,7 +357,7 @@ def test_acl_log_entries_are_documented(masters, kind, permissions):
     assert denied_commands() <= {*re.findall(r"`(\w+)", listed)}
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("permissions", ["+set +get", "+set +get +del", "+set +get +del +evalsha", "+set +delifeq"])
 def test_lock_requires_eval_permission(masters, kind, logged, permissions):
     """This is checked on connecting, before any SET. Otherwise, a lock would stay until it expires."""
@@ -383,7 +383,7 @@ def test_nonzero_database_requires_select_permission(masters, logged):
     assert "select" in logged()
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_key_pattern_denial_is_logged(masters, logged):
     (server,) = masters(1)
     dlm = restricted_manager(server, "+set +get +del +eval")
@@ -396,7 +396,7 @@ def test_key_pattern_denial_is_logged(masters, logged):
 FORBIDDEN = ["EVAL", "EVALSHA", "INFO", "CLIENT", "DELIFEQ"]
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("name", FORBIDDEN)
 def test_disabled_command_is_tolerated_or_logged(spawn, kind, logged, name):
     """Either a lock is acquired and released, or the call fails and logs the reason."""
@@ -429,7 +429,7 @@ def monitored(server, workload):
     return commands
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_sent_commands_are_documented(masters, kind, timed):
     (server,) = masters(1)
     dlm = Redlock([server.url], 1, 0.02)
@@ -447,7 +447,7 @@ def test_sent_commands_are_documented(masters, kind, timed):
     def lease_workload():
         lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)
         with ThreadPoolExecutor(1) as waiting:
-            other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=PROMPT, renew=False)
+            other = waiting.submit(take, dlm, "lock:a", ttl=TTL_SECONDS, timeout=HANG_TIMEOUT, renew=False)
             wait_until(lambda: server.info("tracking_total_keys") > 0)
             lease.extend()
             assert dlm.locks()
@@ -459,7 +459,7 @@ def test_sent_commands_are_documented(masters, kind, timed):
     assert [name for name in names if f"`{name}" not in DOCUMENT] == []
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_credentials_not_in_monitor_output(masters):
     """AUTH is a part of HELLO, which every server since 6.2 redacts in MONITOR and SLOWLOG."""
     (server,) = masters(1)
@@ -535,7 +535,7 @@ def test_fuzzed_url_does_not_leak_credentials(item):
 
 
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES) | st.text(max_size=5), VALUES, max_size=5))
 def test_fuzzed_mapping_does_not_leak_credentials(item):
@@ -543,7 +543,7 @@ def test_fuzzed_mapping_does_not_leak_credentials(item):
 
 
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES), VALUES, max_size=3), VALUES, VALUES)
 def test_fuzzed_credentials_fail_cleanly(item, username, password):

@@ -12,7 +12,7 @@ import pytest
 from redlock import Redlock
 from redlock.cli import main
 from redlock.cli.facts import ACL_PERMISSIONS, BASIC
-from support.locks import PROMPT, TTL_SECONDS, manager, take
+from support.locks import HANG_TIMEOUT, TTL_SECONDS, manager, take
 from support.servers import wait_until
 
 ALL = {permission for permissions in ACL_PERMISSIONS.values() for permission in permissions.split()}
@@ -38,7 +38,7 @@ def renewal(dlm, _):
 def queue(dlm, server, *, is_tracked=False):
     lease = take(manager([server]), "lock:a")
     with ThreadPoolExecutor(1) as pool:
-        waiter = pool.submit(take, dlm, "lock:a", timeout=PROMPT)
+        waiter = pool.submit(take, dlm, "lock:a", timeout=HANG_TIMEOUT)
         wait_until(lambda: server.waiters("lock:a") and bool(server.info("tracking_total_keys")) == is_tracked)
         lease.release()
         waiter.result().release()
@@ -108,7 +108,7 @@ def test_documented_permissions_match_doctor():
     assert set(rule.split()) == ALL | {"+info", "+config|get"}
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("feature", ACL_PERMISSIONS)
 def test_feature_permissions_suffice(masters, feature):
     (server,) = masters(1)
@@ -123,7 +123,7 @@ def test_feature_permissions_suffice(masters, feature):
     assert {entry["object"] for entry in server.admin.acl_log()} <= optional
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.slow
 def test_doctor_reports_each_missing_permission(masters, capsys):
     """Such a user may not call ACL DRYRUN."""

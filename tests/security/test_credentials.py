@@ -80,7 +80,7 @@ def items(servers, provider):
     return [{"host": server.host, "port": server.port, "credential_provider": provider} for server in servers]
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_provider_is_called_per_connection(three, caplog, timed):
     servers, tokens = three
     dlm = Redlock(items(servers, tokens), 3, 0.02)
@@ -243,7 +243,7 @@ def patch(request):
 
 
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 def test_provider_does_not_block_greenlets(three, patch):
     servers, _ = three
     program = f"""
@@ -272,7 +272,7 @@ print(bool(dlm.lock("r", 20_000)), dlm.stats().servers[0].failure)
 
 
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 def test_waiting_greenlet_authenticates_with_provider(three, patch):
     """The driver waits for the lock, so it has to authenticate as well."""
     servers, _ = three
@@ -305,7 +305,7 @@ print(type(results[0]).__name__)
 
 
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 def test_hung_provider_does_not_block_exit(masters):
     (server,) = masters(1)
     program = """

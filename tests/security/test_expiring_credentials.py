@@ -16,7 +16,7 @@ from support.locks import TTL, TTL_SECONDS, nothing_left, occupy, take
 from support.loops import run
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 needs_async_providers = pytest.mark.skipif(
     not hasattr(redis.CredentialProvider, "get_credentials_async"), reason="this redis-py has no async providers"

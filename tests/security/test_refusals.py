@@ -12,11 +12,11 @@ from types import SimpleNamespace
 import pytest
 
 from redlock import QuorumUnavailable, Redlock
-from support.locks import PROMPT, TTL, nothing_left
-from support.scripted import NIL, OK, Late
+from support.locks import HANG_TIMEOUT, TTL, nothing_left
+from support.scripted import NIL, OK, DelayedReply
 from support.servers import wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 FAIL_FAST = 3.0  # seconds; the limit on a slow machine, not a measurement
 PROTOCOLS = [pytest.param(2, marks=pytest.mark.slow), 3]
@@ -71,7 +71,7 @@ def test_denied_key_fails_fast(assert_rejected, spawn):
     assert_rejected(servers, [each.url.replace("//", "//locker:canary@") for each in servers], "NOPERM")
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 @pytest.mark.parametrize(
     "settings, reason",
@@ -89,7 +89,7 @@ def test_rejected_database_fails_fast(assert_rejected, spawn, settings, reason, 
     assert_rejected(servers, [f"redis://{each.host}:{each.port}/1?protocol={protocol}" for each in servers], reason, 1)
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 def test_denied_select_fails_fast(assert_rejected, spawn, protocol):
     # The error repeats the name of the user, which must not be read as "too many connections".
@@ -98,14 +98,14 @@ def test_denied_select_fails_fast(assert_rejected, spawn, protocol):
     assert_rejected(servers, urls, "no permissions", 1)
 
 
-def test_untrusted_server_certificate_fails_fast(assert_rejected, spawn, fronts, authority, other_authority):
-    places = [fronts(spawn(), other_authority.server) for _ in range(2)]
+def test_untrusted_server_certificate_fails_fast(assert_rejected, spawn, make_tls_proxy, authority, other_authority):
+    places = [make_tls_proxy(spawn(), other_authority.server) for _ in range(2)]
     assert_rejected(places, [f"{each.url}?ssl_ca_certs={authority.ca}" for each in places], "UnknownIssuer")
 
 
 @contextlib.contextmanager
 def requiring_client_certificate(authority, version):
-    """Reject each handshake with an alert, as Redis does. The `fronts` fixture would only close the connection."""
+    """Reject each handshake with an alert, as Redis does. The `make_tls_proxy` fixture would only close the connection."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.ca)
     context.load_cert_chain(authority.server)
     context.maximum_version = version
@@ -145,10 +145,10 @@ def test_maxclients_error_is_retried(interface, spawn, password, protocol):
     server.admin.config_set("maxclients", 1)
     mutex = interface.redlock([f"{server.url}?protocol={protocol}"]).mutex("r")
     call = start(mutex.acquire)
-    wait_until(lambda: call.done() or server.info("rejected_connections") >= 3, PROMPT)
+    wait_until(lambda: call.done() or server.info("rejected_connections") >= 3, HANG_TIMEOUT)
     assert not call.done()
     server.admin.config_set("maxclients", 100)
-    assert call.result(PROMPT)
+    assert call.result(HANG_TIMEOUT)
     with mutex.lease:
         assert server.get("r") == mutex.lease.key
 
@@ -165,10 +165,10 @@ def test_transient_auth_error_is_retried(interface, scripted, caplog, reply):
     server = scripted(lambda _: reply)
     mutex = interface.redlock([f"redis://:canary@{server.host}:{server.port}?protocol=2"]).mutex("r")
     call = start(mutex.acquire)
-    wait_until(lambda: call.done() or server.connections >= 3, PROMPT)
+    wait_until(lambda: call.done() or server.connections >= 3, HANG_TIMEOUT)
     assert not call.done()
     server.script = lambda _: None
-    assert call.result(PROMPT)
+    assert call.result(HANG_TIMEOUT)
     mutex.release()
     assert "cannot check the password" in caplog.text
     assert "canary" not in caplog.text
@@ -199,18 +199,18 @@ def test_select_error_during_outage_is_retried(interface, scripted, protocol):
     server = scripted(lambda command: None if command.name == "HELLO" else b"-ERR internal error\r\n")
     mutex = interface.redlock([f"redis://{server.host}:{server.port}/1?protocol={protocol}"]).mutex("r")
     call = start(mutex.acquire)
-    wait_until(lambda: call.done() or server.connections >= 3, PROMPT)
+    wait_until(lambda: call.done() or server.connections >= 3, HANG_TIMEOUT)
     assert not call.done()
     server.script = lambda _: None
-    assert call.result(PROMPT)
+    assert call.result(HANG_TIMEOUT)
     mutex.release()
 
 
 @pytest.mark.slow
 def test_slow_auth_uses_connect_timeout(scripted):
-    server = scripted(lambda command: Late(1.0, OK) if command.name == "AUTH" else None)
-    query = f"protocol=2&socket_timeout=0.5&socket_connect_timeout={PROMPT}"
-    with Redlock([f"redis://:canary@{server.host}:{server.port}?{query}"]).mutex("r", timeout=PROMPT):
+    server = scripted(lambda command: DelayedReply(1.0, OK) if command.name == "AUTH" else None)
+    query = f"protocol=2&socket_timeout=0.5&socket_connect_timeout={HANG_TIMEOUT}"
+    with Redlock([f"redis://:canary@{server.host}:{server.port}?{query}"]).mutex("r", timeout=HANG_TIMEOUT):
         assert server.named("AUTH")
 
 

@@ -127,7 +127,7 @@ def test_duplicate_master_report_does_not_leak_password(logged, twice):
 
 @pytest.mark.parametrize("where", ["argument", "environment"])
 @pytest.mark.slow
-@pytest.mark.once
+@pytest.mark.one_python
 def test_cli_does_not_leak_password(spawn, where):
     server = spawn(password="another")
     url = f"redis://:{CANARY}@{server.host}:{server.port}"

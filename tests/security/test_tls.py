@@ -21,14 +21,14 @@ from redis.retry import Retry
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
-from support.certificates import CLIENT, SERVE, SERVER, SIGN, Made, intermediate, leaf, make, root
+from support.certificates import CLIENT, SERVE, SERVER, SIGN, Certificate, intermediate, leaf, make, root
 from support.clients import needs_option
 from support.locks import TTL, is_native, take
 from support.programs import Program
 from support.servers import wait_until
 from support.tls import Authority
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 FLAGS = [ssl.VerifyFlags.VERIFY_X509_STRICT, ssl.VerifyFlags.VERIFY_X509_PARTIAL_CHAIN]
 # SSL contexts as Python creates them: before 3.13, and since then.
@@ -40,17 +40,17 @@ needs_modes = needs_option("ssl_include_verify_flags")
 class Case:
     """The certificates that a server sends, and those that its client trusts."""
 
-    server: Made
-    trusted: list[Made]
-    sent: list[Made] = field(default_factory=list)
+    server: Certificate
+    trusted: list[Certificate]
+    sent: list[Certificate] = field(default_factory=list)
 
 
-def under(end: Made, **changes: object) -> Case:
+def under(end: Certificate, **changes: object) -> Case:
     """A server directly under a root."""
     return Case(leaf(end, **changes), [end])
 
 
-def through(between: Made, *trusted: Made) -> Case:
+def through(between: Certificate, *trusted: Certificate) -> Case:
     """A server that sends its intermediate certificate."""
     return Case(leaf(between), list(trusted), [between])
 
@@ -145,13 +145,13 @@ def written(path, *texts):
 
 
 @pytest.fixture
-def served(masters, fronts, tmp_path):
+def served(masters, make_tls_proxy, tmp_path):
     """Starts a server with the certificate of a case, and returns its connection settings."""
 
     def serve(case):
         pem = written(tmp_path / "server.pem", case.server.key_pem, case.server.pem, *(each.pem for each in case.sent))
         (server,) = masters(1)
-        return {"host": "localhost", "port": fronts(server, pem).port, "ssl": True}
+        return {"host": "localhost", "port": make_tls_proxy(server, pem).port, "ssl": True}
 
     return serve
 
@@ -222,13 +222,13 @@ def test_first_call_falls_back_on_unsupported_certificate(interface, trusting, l
 
 @pytest.mark.parametrize("way", ["fallback", "custom client"])
 @pytest.mark.slow
-def test_first_delegate_status_honors_socket_timeout(interface, trusting, masters, through, way):
+def test_first_delegate_status_honors_socket_timeout(interface, trusting, masters, make_proxy, way):
     if way == "fallback":
         place = trusting("version 1")
-        proxy = through(SimpleNamespace(host="127.0.0.1", port=place["port"]))
+        proxy = make_proxy(SimpleNamespace(host="127.0.0.1", port=place["port"]))
         items = [{**place, "port": proxy.port, "socket_timeout": 20}]
     else:
-        proxy = through(masters(1)[0])
+        proxy = make_proxy(masters(1)[0])
         items = interface.clients([proxy], socket_timeout=20, db=1)
     proxy.delay = 0.3
     assert interface.redlock(items).status("r") is None
@@ -254,9 +254,9 @@ def test_close_does_not_break_concurrent_fallback_calls(interface, trusting):
 
 
 @pytest.fixture
-def faulty(masters, fronts, through, authority):
+def faulty(masters, make_tls_proxy, make_proxy, authority):
     """A proxy in front of a server with a good certificate, and its URL."""
-    proxy = through(fronts(masters(1)[0], authority.server))
+    proxy = make_proxy(make_tls_proxy(masters(1)[0], authority.server))
     return proxy, f"rediss://127.0.0.1:{proxy.port}?ssl_ca_certs={authority.ca}"
 
 
@@ -325,11 +325,11 @@ def test_bad_certificate_fails_fast(trusting, logged, form, name):
     assert (FALLBACK in logged()) == bool(form)
 
 
-def test_release_after_rotation_to_unsupported_certificate(masters, fronts, tmp_path):
+def test_release_after_rotation_to_unsupported_certificate(masters, make_tls_proxy, tmp_path):
     (server,), good = masters(1), root()
     leaves = [leaf(good), leaf(good, digest=hashes.SHA512)]
     old, new = (written(tmp_path / f"{number}.pem", each.key_pem, each.pem) for number, each in enumerate(leaves))
-    front = fronts(server, old)
+    front = make_tls_proxy(server, old)
     with Redlock([{"port": front.port, "ssl": True, "ssl_ca_data": good.pem}]).mutex("r"):
         front.restart(new)
     wait_until(lambda: not server.get("r"))
@@ -534,10 +534,10 @@ def mutual(front, where):
     }
 
 
-def test_reconnect_reloads_certificates(masters, fronts, mounted, tmp_path):
+def test_reconnect_reloads_certificates(masters, make_tls_proxy, mounted, tmp_path):
     first, second = (Authority(mkdir(tmp_path / name)) for name in ("first", "second"))
     (server,) = masters(1)
-    front = fronts(server, first.server, client_ca=first.ca)
+    front = make_tls_proxy(server, first.server, client_ca=first.ca)
     dlm = Redlock([mutual(front, mounted(first))], 20, 0.1)
     dlm.unlock(locked(dlm))
     mounted(second)
@@ -547,9 +547,9 @@ def test_reconnect_reloads_certificates(masters, fronts, mounted, tmp_path):
 
 @pytest.mark.parametrize("name", ["ca.pem", "tls.crt", "tls.key"])
 @pytest.mark.slow
-def test_broken_certificate_file_is_connection_error(masters, fronts, mounted, authority, logged, name):
+def test_broken_certificate_file_is_connection_error(masters, make_tls_proxy, mounted, authority, logged, name):
     (server,) = masters(1)
-    front = fronts(server, authority.server, client_ca=authority.ca)
+    front = make_tls_proxy(server, authority.server, client_ca=authority.ca)
     where = mounted(authority)
     one = Redlock([mutual(front, where)], 5, 0.1)
     close_unused(used_too=True)
@@ -568,12 +568,12 @@ def test_broken_certificate_file_is_connection_error(masters, fronts, mounted, a
 
 @pytest.mark.parametrize("form", [{"version": 1}, {"curve": ec.SECP521R1()}], ids=["version 1", "P-521"])
 @pytest.mark.slow
-def test_unusual_client_certificate(masters, fronts, tmp_path, authority, form):
+def test_unusual_client_certificate(masters, make_tls_proxy, tmp_path, authority, form):
     clients = root()
     shown = make("client", clients, **form)
     where = written(tmp_path / "client.pem", shown.key_pem, shown.pem)
     (server,) = masters(1)
-    front = fronts(server, authority.server, client_ca=written(tmp_path / "clients.pem", clients.pem))
+    front = make_tls_proxy(server, authority.server, client_ca=written(tmp_path / "clients.pem", clients.pem))
     place = {"host": front.host, "port": front.port, "ssl": True, "ssl_ca_certs": str(authority.ca)}
     assert not engine_accepts(place)
     place["ssl_certfile"] = str(where)
@@ -582,10 +582,10 @@ def test_unusual_client_certificate(masters, fronts, tmp_path, authority, form):
 
 
 @pytest.mark.parametrize("ttl, renewals", [(5, 1), pytest.param(2, 2, marks=pytest.mark.timing)])
-def test_renewal_over_tls(masters, fronts, mounted, authority, ttl, renewals):
+def test_renewal_over_tls(masters, make_tls_proxy, mounted, authority, ttl, renewals):
     """The renewing thread has a small stack, and opens its own connections."""
     (server,) = masters(1)
-    front = fronts(server, authority.server, client_ca=authority.ca)
+    front = make_tls_proxy(server, authority.server, client_ca=authority.ca)
     dlm = Redlock([mutual(front, mounted(authority))])
     with dlm.mutex("r", ttl=ttl) as lease:
         wait_until(lambda: dlm.stats().extended >= renewals)
@@ -603,8 +603,8 @@ def locked(dlm):
     return lock
 
 
-def test_certificate_files_are_loaded_lazily(interface, masters, fronts, mounted, authority, tmp_path):
-    front = fronts(masters(1)[0], authority.server, client_ca=authority.ca)
+def test_certificate_files_are_loaded_lazily(interface, masters, make_tls_proxy, mounted, authority, tmp_path):
+    front = make_tls_proxy(masters(1)[0], authority.server, client_ca=authority.ca)
     dlm = interface.redlock([mutual(front, tmp_path / "mounted")], 20, 0.1)
     mounted(authority)
     dlm.unlock(locked(dlm))

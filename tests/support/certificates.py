@@ -27,7 +27,7 @@ _UNKNOWN = x509.UnrecognizedExtension(x509.ObjectIdentifier("1.3.6.1.4.1.55555.1
 
 
 @dataclass(frozen=True)
-class Made:
+class Certificate:
     """A certificate in DER and its key."""
 
     name: x509.Name
@@ -53,7 +53,7 @@ def serialized(der: bytes) -> str:
 
 def make(
     name: str,
-    issuer: Made | None = None,
+    issuer: Certificate | None = None,
     *,
     ca: bool | None = None,
     path_length: int | None = None,
@@ -69,7 +69,7 @@ def make(
     signed_by: ec.EllipticCurvePrivateKey | None = None,
     version: int = 3,
     digest: Any = hashes.SHA256,
-) -> Made:
+) -> Certificate:
     """A certificate for ``name``, signed by an issuer or self-signed.
 
     Args:
@@ -123,22 +123,22 @@ def make(
     der = made.public_bytes(serialization.Encoding.DER)
     if version == 1:
         der = _version_1(made, signer)
-    return Made(subject, key, der)
+    return Certificate(subject, key, der)
 
 
-def root(name: str = "root", **changes: Any) -> Made:
+def root(name: str = "root", **changes: Any) -> Certificate:
     """A valid root, except for the changes."""
     wanted: dict[str, Any] = {"ca": True, "uses": SIGN, **changes}
     return make(name, **wanted)
 
 
-def intermediate(issuer: Made, name: str = "intermediate", **changes: Any) -> Made:
+def intermediate(issuer: Certificate, name: str = "intermediate", **changes: Any) -> Certificate:
     """A valid intermediate CA, except for the changes."""
     wanted: dict[str, Any] = {"ca": True, "uses": SIGN, **changes}
     return make(name, issuer, **wanted)
 
 
-def leaf(issuer: Made | None, **changes: Any) -> Made:
+def leaf(issuer: Certificate | None, **changes: Any) -> Certificate:
     """A valid server certificate, except for the changes."""
     wanted: dict[str, Any] = {"uses": SERVE, "names": ["localhost"], **changes}
     return make("localhost", issuer, **wanted)

@@ -13,7 +13,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 if TYPE_CHECKING:
-    from .locks import Place
+    from .locks import HasUrl
 
 
 # Runs a test on the engine's own connections, and through custom clients. See `Interface.manager`.
@@ -26,21 +26,21 @@ def needs_option(name: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(is_missing, reason=f"redis-py {redis.__version__} has no option {name}")
 
 
-class _OwnSet:
+class _OverridesSet:
     def set(self, *args: Any, **options: Any) -> Any:
         return super().set(*args, **options)  # type: ignore[misc]
 
 
-class Own(_OwnSet, redis.Redis):
+class CustomClient(_OverridesSet, redis.Redis):
     """A client that overrides a method, so the engine has to call it."""
 
 
-class AsyncOwn(_OwnSet, redis.asyncio.Redis):  # type: ignore[misc]
+class AsyncCustomClient(_OverridesSet, redis.asyncio.Redis):  # type: ignore[misc]
     """The same for asyncio."""
 
 
-def own_client(place: Place, *, is_async: bool, **options: Any) -> Any:
+def custom_client(place: HasUrl, *, is_async: bool, **options: Any) -> Any:
     """A custom client without retries. By default, redis-py retries for many seconds."""
     if is_async:
-        return AsyncOwn.from_url(place.url, retry=AsyncRetry(NoBackoff(), 0), **options)
-    return Own.from_url(place.url, retry=Retry(NoBackoff(), 0), **options)
+        return AsyncCustomClient.from_url(place.url, retry=AsyncRetry(NoBackoff(), 0), **options)
+    return CustomClient.from_url(place.url, retry=Retry(NoBackoff(), 0), **options)

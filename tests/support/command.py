@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
     from types import TracebackType
 
-    from .locks import Place
+    from .locks import HasUrl
 
 WORDS = (sys.executable, "-m", "redlock")
 
@@ -45,13 +45,13 @@ def command(*words: str, env: Mapping[str, str] | None = None, stdin: int = subp
     )
 
 
-def redlock_(*words: str, env: Mapping[str, str] | None = None) -> tuple[int, str, str]:
+def run_cli(*words: str, env: Mapping[str, str] | None = None) -> tuple[int, str, str]:
     """Run the CLI; return its exit code, standard output and standard error."""
     with command(*words, env=env) as process:
         out, err = process.communicate(timeout=60)
     return process.returncode, out, err
 
 
-def urls(servers: Iterable[Place]) -> list[str]:
+def urls(servers: Iterable[HasUrl]) -> list[str]:
     """The options that name these masters."""
     return [word for server in servers for word in ("--redis", server.url)]

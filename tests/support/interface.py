@@ -11,12 +11,12 @@ from unittest import mock
 from redlock import AsyncLease, AsyncMutex, AsyncRedlock, AsyncRWLock, AsyncSemaphore, Redlock
 from redlock._asyncio.loss import AsyncLoss
 
-from .clients import own_client
-from .loop import LoopThread
-from .loops import LONGEST, new_loop
+from .background import LoopThread
+from .clients import custom_client
+from .loops import LOOP_TIMEOUT, new_loop
 
 if TYPE_CHECKING:
-    from .locks import Place
+    from .locks import HasUrl
 
 BLOCKED = AsyncLease, AsyncLoss, AsyncMutex, AsyncRWLock, AsyncSemaphore
 
@@ -79,9 +79,9 @@ class Interface:
         if self.is_async:
             self._loop._started().set_exception_handler(lambda _, context: self._errors.append(context))
 
-    def clients(self, places: Iterable[Place], **options: Any) -> list[Any]:
+    def clients(self, places: Iterable[HasUrl], **options: Any) -> list[Any]:
         """Custom clients, which the library uses as delegates."""
-        clients = [own_client(place, is_async=self.is_async, **options) for place in places]
+        clients = [custom_client(place, is_async=self.is_async, **options) for place in places]
         self._clients += clients
         return clients
 
@@ -89,11 +89,11 @@ class Interface:
         """A manager, from the arguments of `Redlock`."""
         made = (AsyncRedlock if self.is_async else Redlock)(*args, **options)
         self._managers.add(made)
-        return Blocking(made, functools.partial(self._loop.run, timeout=LONGEST)) if self.is_async else made
+        return Blocking(made, functools.partial(self._loop.run, timeout=LOOP_TIMEOUT)) if self.is_async else made
 
     def manager(
         self,
-        places: Iterable[Place],
+        places: Iterable[HasUrl],
         retry_count: float = 3,
         retry_delay: float = 0.02,
         *,

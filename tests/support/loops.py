@@ -20,7 +20,7 @@ T = TypeVar("T")
 KINDS = ["asyncio", *(["uvloop"] if importlib.util.find_spec("uvloop") else [])]
 # For the tests of how the library uses the event loop itself.
 ALL_KINDS = [*KINDS, *(["rloop"] if importlib.util.find_spec("rloop") else [])]
-LONGEST = 60.0  # seconds: a test that takes longer hangs
+LOOP_TIMEOUT = 60.0  # seconds: a test that takes longer hangs
 
 
 def new_loop(kind: str) -> asyncio.AbstractEventLoop:
@@ -37,7 +37,7 @@ def run(main: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop | None = N
     errors: list[dict[str, Any]] = []
     loop.set_exception_handler(lambda _, context: errors.append(context))
     try:
-        result = loop.run_until_complete(asyncio.wait_for(main, LONGEST))
+        result = loop.run_until_complete(asyncio.wait_for(main, LOOP_TIMEOUT))
         loop.run_until_complete(_end_tasks())
     finally:
         loop.close()
@@ -53,7 +53,7 @@ async def _end_tasks() -> None:
     await asyncio.get_running_loop().shutdown_asyncgens()
 
 
-class Turns:
+class CancelAtTurn:
     """Cancels a task at a certain turn of the engine. A call can continue only at such a turn.
 
     Enter this context manager before the first call, since a loop keeps calling the function that it gets then.

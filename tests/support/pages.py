@@ -96,7 +96,7 @@ def _parse(page: str, text: str) -> Iterator[Block]:
         raise ValueError(message)
 
 
-def placed(code: str, masters: Sequence[str]) -> str:
+def with_addresses(code: str, masters: Sequence[str]) -> str:
     """An example with these masters (``host:port``) instead of those on the page."""
 
     def place(found: re.Match[str]) -> str:
@@ -156,7 +156,7 @@ class Reader:
             assert block.raises is None, f"{block.page}:{block.line} does not raise {block.raises}"
 
     def _run(self, block: Block) -> None:
-        code = placed(block.code, self._masters)
+        code = with_addresses(block.code, self._masters)
         if block.language == "sh":
             if block.hidden:
                 self._shell += code

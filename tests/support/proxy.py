@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING
 
-from .loop import RIG, Listener, free_port
+from .background import BACKGROUND_LOOP, Listener, free_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from .servers import Server
-    from .tls import TlsFront
+    from .tls import TlsProxy
 
 CHUNK = 65_536
 SET = b"$3\r\nSET\r\n"
@@ -67,7 +67,7 @@ class Proxy:
         links: all connections so far, in order.
     """
 
-    def __init__(self, server: Server | TlsFront, seed: int = 1) -> None:
+    def __init__(self, server: Server | TlsProxy, seed: int = 1) -> None:
         self.target = (server.host, server.port)
         self.host = "127.0.0.1"
         self.mode = Mode.PASS
@@ -106,11 +106,11 @@ class Proxy:
 
     def reset(self, newest: int = 0) -> None:
         """Send RST on every open client connection, as a machine does after a reboot, or on the ``newest`` only."""
-        RIG.run(self._end_links(rst=True, newest=newest))
+        BACKGROUND_LOOP.run(self._end_links(rst=True, newest=newest))
 
     def close(self) -> None:
         """Send FIN on every open client connection, as a server does when it closes idle ones."""
-        RIG.run(self._end_links(rst=False))
+        BACKGROUND_LOOP.run(self._end_links(rst=False))
 
     def forget(self) -> None:
         """Drop all subsequent data on the open connections, as a NAT does with idle ones. New connections work."""

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, TypeAlias
 
-from .loop import Listener
+from .background import Listener
 
 OK = b"+OK\r\n"
 NIL = b"$-1\r\n"
 PUSH = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$7\r\nforeign\r\n"
 
 
-class Act(Enum):
+class Action(Enum):
     """An action that the server takes instead of sending bytes."""
 
     SILENCE = auto()  # send no reply, but keep reading
@@ -28,14 +28,14 @@ class Act(Enum):
 
 
 @dataclass(frozen=True)
-class Late:
+class DelayedReply:
     """Sends ``reply`` after ``seconds``. Later replies on the connection wait for it, as they do for a slow command."""
 
     seconds: float
     reply: bytes
 
 
-Reply: TypeAlias = bytes | Late | Act
+Reply: TypeAlias = bytes | DelayedReply | Action
 
 
 @dataclass(frozen=True)
@@ -130,7 +130,7 @@ class Scripted:
                 replies = self._store.answer(command)
         except Exception as error:  # noqa: BLE001 (raised by `stop`, in the test's thread)
             self.failures.append(error)
-            replies = Act.CLOSE
+            replies = Action.CLOSE
         return replies if isinstance(replies, list) else [replies]
 
 
@@ -144,17 +144,17 @@ async def _read_command(reader: asyncio.StreamReader) -> tuple[bytes, ...]:
 
 
 async def _send(writer: asyncio.StreamWriter, reply: Reply) -> None:
-    if isinstance(reply, Late):
+    if isinstance(reply, DelayedReply):
         await asyncio.sleep(reply.seconds)
         reply = reply.reply
     if isinstance(reply, bytes):
         writer.write(reply)
         await writer.drain()
-    elif reply is Act.END:
+    elif reply is Action.END:
         writer.write_eof()
-    elif reply is Act.CLOSE:
+    elif reply is Action.CLOSE:
         writer.close()
-    elif reply is Act.RESET:
+    elif reply is Action.RESET:
         writer.transport.abort()
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import trustme
 
-from .loop import Listener
+from .background import Listener
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -37,7 +37,7 @@ class Authority:
         client.private_key_pem.write_to_path(self.client_key)
 
 
-class TlsFront:
+class TlsProxy:
     """A TLS listener that forwards the decrypted data to a server.
 
     Args:

@@ -64,7 +64,7 @@ def _sentinel_config(master: Server, down_after: int, password: str | None) -> s
     return "\n".join(lines) + "\n"
 
 
-class Watched:
+class SentinelGroup:
     """A master and a replica, and three sentinels that watch them.
 
     Args:
@@ -374,7 +374,7 @@ def _is_master(server: Server) -> bool:
 
 
 @contextlib.contextmanager
-def _stopped_if_it_fails(group: Watched | Cluster) -> Iterator[None]:
+def _stopped_if_it_fails(group: SentinelGroup | Cluster) -> Iterator[None]:
     try:
         yield
     except BaseException:

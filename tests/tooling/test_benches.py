@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 WORKER = Path(__file__).parents[2] / "benches" / "worker.py"
 

@@ -15,7 +15,7 @@ import pytest
 
 import redlock
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 REPOSITORY = Path(__file__).parents[2]
 ROOT = Path(redlock.__file__).parent

@@ -12,10 +12,10 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from support.locks import PROMPT
-from support.loop import _FIRST, BUS, free_port, reserve_port
+from support.background import _FIRST, BUS, free_port, reserve_port
+from support.locks import HANG_TIMEOUT
 from support.proxy import Mode, syn_black_hole
-from support.scripted import NIL, Act, Late
+from support.scripted import NIL, Action, DelayedReply
 from support.servers import NO_SETINFO, ServerKind, wait_until
 
 VERSIONS = {ServerKind.REDIS62: (6, 2), ServerKind.REDIS82: (8, 2), ServerKind.VALKEY91: (9, 0)}
@@ -23,7 +23,7 @@ VERSIONS = {ServerKind.REDIS62: (6, 2), ServerKind.REDIS82: (8, 2), ServerKind.V
 
 def client_of(place, **options) -> redis.Redis:
     """Return a redis-py client of a server, proxy or script. The client never retries."""
-    settings = {"protocol": 2, "retry": Retry(NoBackoff(), 0), "socket_timeout": PROMPT, **NO_SETINFO}
+    settings = {"protocol": 2, "retry": Retry(NoBackoff(), 0), "socket_timeout": HANG_TIMEOUT, **NO_SETINFO}
     return redis.Redis(host=place.host, port=place.port, **settings | options)
 
 
@@ -36,7 +36,7 @@ def assert_no_reply(client, *words):
 # -- servers -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_server_has_expected_version(masters, kind):
     (server,) = masters(1)
     field = "valkey_version" if kind is ServerKind.VALKEY91 else "redis_version"
@@ -50,7 +50,7 @@ def test_masters_are_separate_servers(masters):
     assert [server.keys() for server in servers] == [{b"k"}, set(), set()]
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 def test_pool_resets_server(masters):
     (server,) = masters(1)
     server.admin.set("k", "v")
@@ -125,9 +125,9 @@ def test_connections_lists_only_other_clients(masters):
 
 
 @pytest.fixture
-def proxied(masters, through):
+def proxied(masters, make_proxy):
     (server,) = masters(1)
-    proxy = through(server)
+    proxy = make_proxy(server)
     client = client_of(proxy, single_connection_client=True)
     assert client.ping()
     return server, proxy, client
@@ -239,7 +239,7 @@ def test_scripted_server_mimics_redis_by_default(scripted):
 
 
 def test_scripted_server_follows_script(scripted):
-    replies = iter([b"-LOADING wait\r\n", NIL, Late(0.2, b"+OK\r\n"), Act.SILENCE])
+    replies = iter([b"-LOADING wait\r\n", NIL, DelayedReply(0.2, b"+OK\r\n"), Action.SILENCE])
     server = scripted(lambda command: next(replies) if command.name == "SET" else None)
     with pytest.raises(redis.exceptions.BusyLoadingError):
         client_of(server).set("k", "v")
@@ -251,7 +251,7 @@ def test_scripted_server_follows_script(scripted):
     assert client_of(server).ping()
 
 
-@pytest.mark.parametrize("act", [Act.CLOSE, Act.RESET])
+@pytest.mark.parametrize("act", [Action.CLOSE, Action.RESET])
 def test_script_can_close_and_reset_the_connection(scripted, act):
     server = scripted(lambda _: act)
     with pytest.raises(redis.ConnectionError):
@@ -268,9 +268,9 @@ def test_scripted_server_sends_its_greeting_on_connect(scripted):
 
 
 @pytest.fixture
-def front(masters, fronts):
+def front(masters, make_tls_proxy):
     """Puts TLS in front of the test's only server."""
-    return lambda *arguments, **options: fronts(masters(1)[0], *arguments, **options)
+    return lambda *arguments, **options: make_tls_proxy(masters(1)[0], *arguments, **options)
 
 
 def test_tls_front_serves_its_certificate(front, authority, other_authority):
@@ -296,7 +296,7 @@ def test_free_port_skips_reserved_port(monkeypatch):
     # Other test sessions take ports, too. So the next port may not be free either.
     with reserve_port() as reserved:
         port = reserved.getsockname()[1]
-        monkeypatch.setattr("support.loop._PORTS", itertools.count(port - _FIRST))
+        monkeypatch.setattr("support.background._PORTS", itertools.count(port - _FIRST))
         monkeypatch.setattr("os.getpid", lambda: 0)
         assert free_port() != port
 

@@ -12,10 +12,10 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, QuorumUnavailable
-from support.locks import PROMPT, manager, occupy, take
+from support.locks import HANG_TIMEOUT, manager, occupy, take
 from support.servers import queue_key, wait_until
 
-pytestmark = pytest.mark.once
+pytestmark = pytest.mark.one_python
 
 both_apis = pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)
 
@@ -60,8 +60,8 @@ def calls(server, *commands):
 
 
 @pytest.mark.timing
-def test_cancellations_do_not_stop_overloaded_lock(masters, through):
-    proxy = through(masters(1)[0])
+def test_cancellations_do_not_stop_overloaded_lock(masters, make_proxy):
+    proxy = make_proxy(masters(1)[0])
     proxy.delay = 0.04
 
     async def acquisitions(acquire):
@@ -115,7 +115,7 @@ def test_denied_queue_does_not_affect_other_names(interface, masters, caplog):
     occupy([server], "denied", ttl=300_000)
     wait_until(lambda: dlm.mutex("denied").acquire(timeout=0.1) or "queue is unavailable" in caplog.text)
     with ThreadPoolExecutor() as pool, manager([server]).mutex("r"):
-        waiter = pool.submit(take, dlm, timeout=PROMPT)
+        waiter = pool.submit(take, dlm, timeout=HANG_TIMEOUT)
         wait_until(server.waiters)
     waiter.result().release()
     assert caplog.text.count("queue is unavailable") == 1
@@ -124,8 +124,8 @@ def test_denied_queue_does_not_affect_other_names(interface, masters, caplog):
 @both_apis
 @pytest.mark.timing
 @pytest.mark.parametrize("fault", ["slow", "rejects writes", "listed in another order"])
-def test_shares_stay_equal_if_one_server_is(interface, servers, through, fault):
-    places = [*servers[:2], through(servers[2])]
+def test_shares_stay_equal_if_one_server_is(interface, servers, make_proxy, fault):
+    places = [*servers[:2], make_proxy(servers[2])]
     orders = itertools.permutations(places) if fault == "listed in another order" else itertools.repeat(places)
     with looping([process(interface, next(orders), number).mutex("r") for number in range(4)]) as shares:
         shares(0.3)
@@ -139,9 +139,9 @@ def test_shares_stay_equal_if_one_server_is(interface, servers, through, fault):
 
 @both_apis
 @pytest.mark.timing
-def test_semaphore_leaves_queue_once_permits_are_free(interface, masters, through):
+def test_semaphore_leaves_queue_once_permits_are_free(interface, masters, make_proxy):
     (server,) = masters(1)
-    (proxy := through(server)).delay = 0.02
+    (proxy := make_proxy(server)).delay = 0.02
     leases = [manager([server]).semaphore("r", 100).acquire() for _ in range(100)]
     with looping([process(interface, [proxy], 0).semaphore("r", 100)] * 16) as shares:
         try:
@@ -194,8 +194,8 @@ def test_tracking_ends_without_psetex(spawn):
 
 @both_apis
 @pytest.mark.timing
-def test_final_attempt_asks_all_servers(interface, servers, through):
-    proxies = [through(server) for server in servers]
+def test_final_attempt_asks_all_servers(interface, servers, make_proxy):
+    proxies = [make_proxy(server) for server in servers]
     mutex = interface.manager(proxies).mutex("r")
     occupy(servers)
     assert not mutex.acquire(timeout=0.3)
@@ -239,8 +239,8 @@ def test_slow_turn_does_not_slow_following_turns(interface, masters, query):
 
 @both_apis
 @pytest.mark.timing
-def test_readers_do_not_starve_writer_that_misses_one_server(interface, servers, through):
-    unreachable = through(servers[2])
+def test_readers_do_not_starve_writer_that_misses_one_server(interface, servers, make_proxy):
+    unreachable = make_proxy(servers[2])
     unreachable.refuse()
     writer = process(interface, [*servers[:2], unreachable], "writer").rwlock("r").write
     readers = [process(interface, servers, number).rwlock("r").read for number in range(3)]
@@ -256,7 +256,7 @@ def test_readers_do_not_starve_writer_that_misses_one_server(interface, servers,
         assert reads(0.3) > [0]
 
 
-@pytest.mark.every_kind
+@pytest.mark.all_server_kinds
 @both_apis
 @pytest.mark.parametrize("lock", ["read", "fenced"])
 def test_full_server_is_logged_once_despite_refusals(interface, masters, caplog, lock):

@@ -67,7 +67,7 @@ async def _cancel_all() -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-RIG = LoopThread()
+BACKGROUND_LOOP = LoopThread()
 
 
 class Listener:
@@ -98,16 +98,16 @@ class Listener:
 
     def start(self) -> None:
         """Start listening."""
-        RIG.run(self._start())
+        BACKGROUND_LOOP.run(self._start())
 
     def refuse(self) -> None:
         """Stop listening, but keep the open connections."""
-        RIG.run(self._refuse())
+        BACKGROUND_LOOP.run(self._refuse())
 
     def stop(self) -> None:
         """Stop listening, and close every connection."""
-        RIG.run(self._refuse())
-        RIG.run(self._end())
+        BACKGROUND_LOOP.run(self._refuse())
+        BACKGROUND_LOOP.run(self._end())
         self._reservation.close()
 
     async def _start(self) -> None:
