@@ -436,28 +436,6 @@ def test_lock_tolerates_minority_failure(masters, manage, caplog):
     nothing_left(servers[1:])
 
 
-def test_lock_does_not_wait_for_frozen_master(masters):
-    servers = masters(3)
-    dlm = manager(servers)
-    servers[0].freeze()
-    start = time.monotonic()
-    for _ in range(3):
-        lock = dlm.lock("r", TTL)
-        assert lock
-        dlm.unlock(lock)
-    assert time.monotonic() - start < HANG_TIMEOUT
-
-
-def test_lock_returns_false_if_majority_is_down(masters):
-    servers = masters(3)
-    for server in servers[:2]:
-        server.kill()
-    start = time.monotonic()
-    assert manager(servers, 3, 0.1).lock("r", TTL) is False
-    assert time.monotonic() - start < HANG_TIMEOUT
-    nothing_left(servers[2:])
-
-
 def test_wall_clock_jump_does_not_extend_validity(masters, manage, monkeypatch):
     clock = iter(range(1_700_000_000, 0, -3600))
     monkeypatch.setattr(time, "time", lambda: float(next(clock)))

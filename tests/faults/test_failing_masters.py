@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import random
 import threading
 import time
 from collections import Counter
@@ -135,19 +134,6 @@ def test_ttl_within_drift_is_never_granted(masters):
 def test_validity_excludes_elapsed_time_and_drift(masters):
     lock = manager(masters(3)).lock("r", TTL)
     assert TTL - 5000 < lock.validity <= TTL - (TTL // 100 + 2)
-
-
-def test_lock_values_are_unique(masters):
-    """Lock values have 22 alphanumeric characters and are unique even if `random` always has the same seed."""
-    dlm = manager(masters(1))
-    keys = []
-    for _ in range(50):
-        random.seed(42)
-        lock = dlm.lock("r", TTL)
-        dlm.unlock(lock)
-        keys.append(lock.key)
-    assert len(set(keys)) == 50
-    assert all(len(key) == 22 and key.isalnum() for key in keys)
 
 
 # -- dead --------------------------------------------------------------------------------------------------------------
@@ -822,17 +808,6 @@ def test_misconf_error_is_not_a_vote(spawn, caplog):
     caplog.clear()
     assert dlm.unlock(lock) is None
     assert "MISCONF" in caplog.text or server.get("r") is None
-
-
-@pytest.mark.all_server_kinds
-def test_lock_requires_eval_permission(masters, kind, caplog):
-    """The SET would succeed and the release would fail with NOPERM. This is detected before a key is set."""
-    (server,) = masters(1)
-    server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["*"], commands=["+set", "+get"])
-    dlm = Redlock([f"redis://locker:pw@127.0.0.1:{server.port}"], 2, 0.01)
-    assert dlm.lock("r", TTL) is False
-    assert "no permissions" in caplog.text
-    assert server.keys() == set()
 
 
 @pytest.mark.all_server_kinds

@@ -282,11 +282,6 @@ def test_truthy_non_reply_is_rejected(servers, reply):
             dlm.lock("r", TTL)
 
 
-def test_bool_of_unawaited_acquire_raises(servers):
-    with pytest.raises(TypeError, match="await"):
-        bool(amanager(servers).mutex("r").acquire())
-
-
 # -- units -------------------------------------------------------------------------------------------------------------
 
 

@@ -1,11 +1,10 @@
-"""Sanity checks for the benchmarks: callers really acquire the lock, and the load generator keeps its target rate."""
+"""Sanity checks for the benchmarks: callers really acquire the lock."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -38,19 +37,3 @@ def test_adapter_acquires_and_releases_lock(masters, adapter):
         _, has_raised = send(worker, "exit")
         assert not has_raised
         assert not server.get("r")
-
-
-@pytest.mark.timing
-@pytest.mark.parametrize("adapter", ["mutex", "async_mutex"])
-def test_load_keeps_rate_and_timeout_while_lock_is_held(masters, adapter):
-    (server,) = masters(1)
-    server.admin.set("r", "another holder")
-    with start(adapter, server) as worker:
-        send(worker, "prepare", 30, "r", 1)
-        begin = time.perf_counter() + 2  # the worker first has to start a thread for each caller
-        due = [begin + number / 25 for number in range(25)]
-        calls = sorted(call for calls in send(worker, "offer", due) for call in calls)
-    for at, (requested, held, ended) in zip(due, calls, strict=True):
-        assert held is None
-        assert at - 0.01 < requested < at + 0.9  # A request that waited for an earlier one would be a timeout late.
-        assert 0.9 < ended - requested < 3

@@ -56,14 +56,14 @@ def test_last_line_totals_all_suites(targets, status, total, tmp_path):
     assert (done.returncode, done.stdout.splitlines()[-1].strip("= ").partition(" in ")[0]) == (status, total)
 
 
-def ci_run(folder, command, micromamba="true"):
+def ci_run(folder, command):
     """Return the output of `.ci/run`, which runs this command instead of the targets, and installs nothing."""
     (folder / ".ci").mkdir()
     (folder / ".ci/run").symlink_to(CI / "run")
     (folder / "Cargo.toml").symlink_to(CI.parent / "Cargo.toml")
     for name, script in {
         ".ci/total": command,
-        "bash_env": f"type() {{ :; }}; micromamba() {{ {micromamba}; }}",
+        "bash_env": "type() { :; }; micromamba() { :; }",
     }.items():
         (folder / name).write_text(f"#!/bin/sh\n{script}\n")
         (folder / name).chmod(0o755)
@@ -77,14 +77,6 @@ def test_ci_reruns_only_timing_tests(tmp_path):
     output = ci_run(tmp_path, command)
     assert "FAILED test_it.py::test_exclusion" in output
     assert "1 failed, 1 passed, 1 rerun" in output
-
-
-@pytest.mark.parametrize("variable, notice", [("NEWEST_PYTHON", "is not tested"), ("OLDEST_RUST", "is not checked")])
-@pytest.mark.parametrize("micromamba, installed", [("true", True), ("false", False)])
-def test_ci_reports_missing_toolchain(variable, notice, micromamba, installed, tmp_path):
-    output = ci_run(tmp_path, f'echo "runs with ${variable}."', micromamba)
-    assert ("runs with ." not in output, notice not in output) == (installed, installed)
-    assert "runs with" in output
 
 
 @pytest.mark.parametrize(

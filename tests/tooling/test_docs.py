@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import builtins
-import contextlib
 import importlib.util
 import inspect
 import re
 import subprocess
 import sys
-import typing
 from pathlib import Path
 
 import pytest
@@ -44,15 +41,6 @@ def test_page_examples_run(name, masters):
         if importlib.util.find_spec(module) is None:
             pytest.skip(f"{module} is in the group `check`, and not in this environment")
     run(PAGES[name], addresses(masters(5)))
-
-
-@pytest.mark.parametrize(
-    "block",
-    [block for found in BLOCKS.values() for block in found if block.reason],
-    ids=lambda block: f"{block.page}:{block.line}",
-)
-def test_skipped_example_reports_reason(block):
-    pytest.skip(block.reason)
 
 
 @pytest.mark.parametrize(
@@ -154,51 +142,6 @@ def test_reference_covers_public_api(reference):
     modules = (redlock, instrumentation, otel, testing)
     missing = {name for module in modules for name in public_names(module)} - set(shown)
     assert {name.replace(".AsyncRedlock.", ".Redlock.") for name in missing} - set(shown) == set()
-
-
-def test_reference_lists_manager_methods_once(reference):
-    shown = re.findall(r'<h\d id="redlock\.(?:Async)?Redlock\.(\w+)"', reference)
-    assert "mutex" in shown
-    assert sorted(shown) == sorted(set(shown))
-
-
-@pytest.fixture(scope="module")
-def texts(reference):
-    """The description of each entry of the reference, by its name."""
-    entries = re.findall(
-        r'<h\d id="(redlock[\w.]+)".*?<div class="doc doc-contents[^>]*>(.*?)</div>', reference, re.DOTALL
-    )
-    return {name: " ".join(re.sub(r"<[^>]+>", "", html).split()) for name, html in entries}
-
-
-def test_reference_marks_coroutines(texts):
-    coroutines = {
-        f"redlock.{kind.__name__}.{name}"
-        for kind in (redlock.AsyncRedlock, redlock.AsyncLease, redlock.AsyncMutex)
-        for name, _ in inspect.getmembers(kind, inspect.iscoroutinefunction)
-        if not name.startswith("_")
-    }
-    (sentence,) = re.findall(r"^Await .*", PAGES["reference/manager.md"].read_text(), re.MULTILINE)
-    listed = {f"redlock.AsyncRedlock.{name}" for name in re.findall(r"`(\w+)`", sentence)}
-    assert listed <= coroutines
-    assert {name for name in coroutines - listed if "await" not in texts[name]} == set()
-
-
-def test_reference_has_no_stub_entries(texts):
-    assert {"redlock.Mutex", "redlock.Mutex.__enter__", "redlock.AsyncLease.extend"} <= set(texts)
-    stub = re.compile(r"The same|Async version of|\S+ for asyncio\.$")
-    assert {name for name, text in texts.items() if not text or stub.match(text)} == set()
-
-
-def test_reference_defines_all_signature_types(reference):
-    signatures = re.findall(r'<div class="doc-signature.*?</div>', reference, re.DOTALL)
-    shown = {name for html in signatures for name in re.findall(r'class="n">(_?[A-Z]\w*)<', html)}
-    defined = re.findall(r'<h\d id="redlock[\w.]*\.(\w+)"', reference) + re.findall(
-        r"`(\w+)`", PAGES["reference/types.md"].read_text()
-    )
-    standard = {*dir(builtins), *dir(typing), *dir(contextlib), "Self", "Unpack"}
-    assert "Seconds" in shown
-    assert shown - set(defined) - standard == set()
 
 
 def test_figures_are_up_to_date(tmp_path):

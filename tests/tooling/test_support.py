@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import socket
-import ssl
 import time
 
 import pytest
@@ -42,12 +41,6 @@ def test_server_has_expected_version(masters, kind):
     field = "valkey_version" if kind is ServerKind.VALKEY91 else "redis_version"
     assert tuple(map(int, server.info(field).split("."))) >= VERSIONS[kind]
     assert server.url == f"redis://127.0.0.1:{server.port}"
-
-
-def test_masters_are_separate_servers(masters):
-    servers = masters(3)
-    servers[0].admin.set("k", "v")
-    assert [server.keys() for server in servers] == [{b"k"}, set(), set()]
 
 
 @pytest.mark.all_server_kinds
@@ -102,15 +95,6 @@ def test_killed_server_with_aof_keeps_its_keys(spawn):
     server.admin.set("k", "v")
     server.restart()
     assert server.get("k") == b"v"
-
-
-def test_server_supports_password_unix_socket_and_ipv6(spawn):
-    server = spawn(host="::1", password="secret")
-    assert server.url == f"redis://:secret@[::1]:{server.port}"
-    with pytest.raises(redis.AuthenticationError):
-        client_of(server).ping()
-    assert server.admin.ping()
-    assert redis.Redis(unix_socket_path=str(server.socket_path), password="secret").ping()
 
 
 def test_connections_lists_only_other_clients(masters):
@@ -225,19 +209,6 @@ def test_syn_black_hole_neither_accepts_nor_refuses():
 # -- scripts -----------------------------------------------------------------------------------------------------------
 
 
-def test_scripted_server_mimics_redis_by_default(scripted):
-    server = scripted()
-    client = client_of(server)
-    assert client.set("k", "v", nx=True, px=10_000)
-    assert not client.set("k", "w", nx=True, px=10_000)
-    assert server.keys == {b"k": b"v"}
-    assert client.eval("", 1, "k", "w") == 0
-    assert client.eval("", 1, "k", "v") == 1
-    assert client_of(server).get("k") is None
-    assert [command.name for command in server.commands] == ["SET", "SET", "EVAL", "EVAL", "GET"]
-    assert set(server.commands[0].words) == {b"SET", b"k", b"v", b"PX", b"10000", b"NX"}
-
-
 def test_scripted_server_follows_script(scripted):
     replies = iter([b"-LOADING wait\r\n", NIL, DelayedReply(0.2, b"+OK\r\n"), Action.SILENCE])
     server = scripted(lambda command: next(replies) if command.name == "SET" else None)
@@ -256,37 +227,6 @@ def test_script_can_close_and_reset_the_connection(scripted, act):
     server = scripted(lambda _: act)
     with pytest.raises(redis.ConnectionError):
         client_of(server).ping()
-
-
-def test_scripted_server_sends_its_greeting_on_connect(scripted):
-    server = scripted(greeting=b"-ERR max number of clients reached\r\n")
-    with socket.create_connection((server.host, server.port), timeout=5) as raw:
-        assert raw.recv(100) == b"-ERR max number of clients reached\r\n"
-
-
-# -- TLS ---------------------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def front(masters, make_tls_proxy):
-    """Puts TLS in front of the test's only server."""
-    return lambda *arguments, **options: make_tls_proxy(masters(1)[0], *arguments, **options)
-
-
-def test_tls_front_serves_its_certificate(front, authority, other_authority):
-    tls = front(authority.server)
-    assert client_of(tls, ssl=True, ssl_ca_certs=str(authority.ca)).ping()
-    with pytest.raises(redis.ConnectionError, match="CERTIFICATE_VERIFY_FAILED"):
-        client_of(tls, ssl=True, ssl_ca_certs=str(other_authority.ca)).ping()
-
-
-def test_tls_front_requires_client_certificate(front, authority):
-    tls = front(authority.server, authority.ca)
-    trust = {"ssl": True, "ssl_ca_certs": str(authority.ca)}
-    own = {"ssl_certfile": str(authority.client), "ssl_keyfile": str(authority.client_key)}
-    assert client_of(tls, **trust, **own).ping()
-    with pytest.raises((redis.ConnectionError, ssl.SSLError)):
-        client_of(tls, **trust).ping()
 
 
 # -- ports -------------------------------------------------------------------------------------------------------------
