@@ -939,7 +939,14 @@ def test_failing_minority_is_logged_and_outvoted(masters, caplog):
     assert lock
     dlm.unlock(lock)
     nothing_left(servers)
-    wait_until(lambda: dlm.lock("s", TTL) is not None and "OOM" in caplog.text)
+
+    def is_logged_after_another_lock():
+        another = dlm.lock("s", TTL)
+        assert another
+        dlm.unlock(another)
+        return "OOM" in caplog.text
+
+    wait_until(is_logged_after_another_lock)
 
 
 # -- addresses and protocols -------------------------------------------------------------------------------------------

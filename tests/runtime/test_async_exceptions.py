@@ -28,7 +28,7 @@ class Limit(Exception):
 
 # A lease that is dropped without a release is logged. No exception may cause that in a `with` statement.
 dropped = []
-logging.getLogger("redlock").addFilter(lambda record: "dropped" in record.msg and dropped.append(record.args[0]))
+logging.getLogger("redlock").addFilter(lambda record: "garbage-collected" in record.msg and dropped.append(record.args[0]))
 
 dlm = Redlock(urls, 1000, 0.02)
 kept = dlm.mutex("kept", ttl=2.5)  # held during the whole test, which takes longer than the TTL
