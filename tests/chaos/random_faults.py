@@ -124,6 +124,25 @@ while time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) 
 """
 
 
+def count_lost_updates(lines: list[str], late_writers: set[str]) -> tuple[int, int]:
+    """Return how many writes overwrote another update: first those of valid holders, then the stale ones.
+
+    A stale write can land between a valid holder's read and its write, which is not that holder's fault. A valid
+    holder must therefore have read the previous valid write, or any stale write since.
+    """
+    by_holders = by_stale_writers = 0
+    readable = ["0"]
+    for line in lines:
+        value, read, writer = line.split()
+        if writer in late_writers:
+            by_stale_writers += read != readable[-1]
+            readable.append(value)
+        else:
+            by_holders += read not in readable
+            readable = [value]
+    return by_holders, by_stale_writers
+
+
 def most_at_once(holds: list[str]) -> int:
     """The maximum number of these intervals that overlap."""
     steps = sorted((float(at), step) for hold in holds for at, step in zip(hold.split(), (1, -1), strict=True))
@@ -304,16 +323,7 @@ class Chaos:
     def _count(self, lines: list[str], said: list[str]) -> None:
         late = {line.split()[0] for line in said if line.endswith("late")}
         self.report.updates = len(lines)
-        before = 0
-        for line in lines:
-            value, read, writer = line.split()
-            if int(read) != before:
-                missing = before - int(read)
-                if writer in late:
-                    self.report.lost_to_late_writes += missing
-                else:
-                    self.report.lost += missing
-            before = int(value)
+        self.report.lost, self.report.lost_to_late_writes = count_lost_updates(lines, late)
 
     def _count_holds(self, permits: list[str], reads: list[str], writes: list[str]) -> None:
         report = self.report

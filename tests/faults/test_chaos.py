@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.failover import measure
-from chaos.random_faults import PERMITS, Chaos, overlapping_writes
+from chaos.random_faults import PERMITS, Chaos, count_lost_updates, overlapping_writes
 
 
 @pytest.mark.slow
@@ -23,6 +23,20 @@ def test_no_lost_updates(record_property):
         if report.updates > 20 and report.faults.total() > 10 and is_shared and report.writes > 2:
             return
     pytest.fail(f"too little has happened: {report}")
+
+
+@pytest.mark.parametrize(
+    "lines, lost",
+    [
+        pytest.param(["1 0 a", "2 1 b", "2 1 c"], (1, 0), id="two holders"),
+        pytest.param(["1 0 a", "2 1 b", "1 0 late", "3 2 c"], (0, 1), id="stale write after a holder's read"),
+        pytest.param(["1 0 a", "2 1 b", "1 0 late", "2 1 c"], (0, 1), id="stale write before a holder's read"),
+        pytest.param(["1 0 late", "1 0 a"], (0, 0), id="stale write is overwritten"),
+        pytest.param(["1 0 a", "2 1 b", "1 0 late", "3 2 c", "3 2 d"], (1, 1), id="stale write and two holders"),
+    ],
+)
+def test_stale_write_neither_adds_nor_hides_a_loss(lines, lost):
+    assert count_lost_updates(lines, {"late"}) == lost
 
 
 def test_only_overlaps_with_a_write_are_counted():
