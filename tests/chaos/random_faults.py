@@ -36,6 +36,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from support.background import BACKGROUND_LOOP
+from support.programs import source_of
 from support.proxy import Mode, Proxy
 from support.servers import Server, binaries
 
@@ -48,80 +49,11 @@ TTL_MS = 600
 PERMITS = 2
 SUFFIXES = ".permit", ".read", ".write"
 
-WORKER = """
-import os, random, sys, time
-from redlock import Redlock
-
-def now():
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-def last(counter):
-    size = os.fstat(counter).st_size
-    lines = os.pread(counter, 4096, max(0, size - 4096)).split(b"\\n")
-    return int(lines[-2].split()[0]) if size else 0
-
-path, until, seed, ttl, *urls = sys.argv[1:]
-chance = random.Random(int(seed))
-dlm = Redlock(urls, retry_count=5, retry_delay=0.05)
-counter = os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT)
-written = 0
-while now() < float(until):
-    lock = dlm.lock("counter", int(ttl))
-    if not lock:
-        continue
-    deadline = now() + lock.validity / 1000
-    value = last(counter)
-    time.sleep(chance.uniform(0, 0.01))
-    if now() < deadline:
-        written += 1
-        me = f"{os.getpid()}.{written}"
-        os.write(counter, f"{value + 1} {value} {me}\\n".encode())
-        # This is known only afterwards: the process may have been stopped between the check of the clock and the write.
-        print(me, "late" if now() >= deadline else "in time", flush=True)
-    dlm.unlock(lock)
-"""
-
-# Writes one file per kind of lock. Each line is an interval in which the worker held a valid lease.
-LEASE_WORKER = f"""
-import contextlib, random, sys, time
-from redlock import CannotObtainLock, LockLost, Redlock
-
-def now():
-    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
-
-path, until, seed, ttl, *urls = sys.argv[1:]
-chance, dlm, terms = random.Random(int(seed)), Redlock(urls, retry_delay=0.05), dict(ttl=int(ttl) / 1000, timeout=1)
-rwlock = dlm.rwlock("catalog", **terms)
-locks = dict(permit=dlm.semaphore("pool", {PERMITS}, **terms), read=rwlock.read, write=rwlock.write)
-files = {{kind: open(path + "." + kind, "a", buffering=1) for kind in locks}}
-while now() < float(until):
-    kind = chance.choice(KINDS)
-    with contextlib.suppress(CannotObtainLock, LockLost), locks[kind] as lease:
-        start = now()
-        valid_until = start + lease.remaining
-        time.sleep(chance.expovariate(10))
-        end = now()
-        files[kind].write("%f %f\\n" % (start, end if lease.remaining else min(end, valid_until)))
-"""
-SEMAPHORE_WORKER = f"KINDS = ['permit']{LEASE_WORKER}"
-RWLOCK_WORKER = f"KINDS = ['read', 'read', 'read', 'write']{LEASE_WORKER}"
-
-# Each line has the seconds that exiting a `with` block took, and whether the exit raised.
-BLOCK_WORKER = """
-import random, sys, time
-from redlock import LockLost, Redlock
-
-path, until, seed, _, *urls = sys.argv[1:]
-chance, dlm, ends = random.Random(int(seed)), Redlock(urls), open(path + ".ends", "a", buffering=1)
-while time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) < float(until):
-    try:
-        with dlm.mutex("blocks"):
-            time.sleep(chance.expovariate(8))
-            end = time.monotonic()
-        print(time.monotonic() - end, 0, file=ends)
-    except LockLost:
-        print(time.monotonic() - end, 1, file=ends)
-"""
+# The source of each worker, and its first arguments.
+COUNTER_WORKER = [source_of("chaos_counter")]
+SEMAPHORE_WORKER = [source_of("chaos_leases"), "permit", str(PERMITS)]
+RWLOCK_WORKER = [source_of("chaos_leases"), "read,read,read,write", str(PERMITS)]
+BLOCK_WORKER = [source_of("chaos_blocks")]
 
 
 def count_lost_updates(lines: list[str], late_writers: set[str]) -> tuple[int, int]:
@@ -231,11 +163,11 @@ class Chaos:
     def _start_workers(self, counter: Path, seconds: float) -> None:
         urls = [proxy.url for proxy in self.proxies]
         until = time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)) + seconds
-        for number, source in enumerate([WORKER, SEMAPHORE_WORKER, RWLOCK_WORKER] * WORKERS + [BLOCK_WORKER]):
+        for number, worker in enumerate([COUNTER_WORKER, SEMAPHORE_WORKER, RWLOCK_WORKER] * WORKERS + [BLOCK_WORKER]):
             arguments = [str(counter), str(until), str(self.report.seed + number), str(TTL_MS), *urls]
             self.workers.append(
                 subprocess.Popen(
-                    [sys.executable, "-c", source, *arguments],
+                    [sys.executable, "-c", *worker, *arguments],
                     stdout=subprocess.PIPE,
                     stderr=subprocess.DEVNULL,
                     text=True,

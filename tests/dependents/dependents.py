@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from support.programs import source_of
+
 ROOT = Path(__file__).parents[2]
 NO_NETWORK = re.compile("NewConnectionError|ConnectTimeout|ReadTimeout|ProxyError|name resolution", re.IGNORECASE)
 PACKAGES = [  # installed without their dependencies, which include redlock-py itself
@@ -118,44 +120,7 @@ def test_flask_redlock(python, masters):
     assert run(python, FLASK, masters(1)[0].port) == (0, "")
 
 
-# Only the module with the locks is loaded: the rest of the package needs a database and a map renderer.
-TILES = """
-import importlib.util, sys, threading, types
-
-package = types.ModuleType("tilecloud_chain")
-package.__path__ = list(importlib.util.find_spec("tilecloud_chain").submodule_search_locations)
-generate = types.ModuleType("tilecloud_chain.generate")
-generate.Generate = object
-sys.modules.update({"tilecloud_chain": package, "tilecloud_chain.generate": generate})
-
-import redis
-from tilecloud import Tile, TileCoord
-from tilecloud_chain.internal_mapcache import RedisStore
-
-url = sys.argv[1]
-tile = Tile(TileCoord(1, 2, 3), data=b"pixels", content_type="image/png", metadata={"layer": "roads"})
-store, other = RedisStore(url, "tiles", 60), RedisStore(url, "tiles", 60)
-client, entered, order = redis.Redis.from_url(url), threading.Event(), []
-
-def wait():
-    entered.set()
-    with other.lock(tile):
-        order.append("second")
-
-with store.lock(tile):
-    assert len(client.get("tiles_roads_1_2_3_l")) == 22
-    thread = threading.Thread(target=wait)
-    thread.start()
-    entered.wait()
-    thread.join(0.5)
-    order.append("first")
-    store.put_one(tile)
-thread.join()
-assert order == ["first", "second"], order
-assert client.get("tiles_roads_1_2_3_l") is None
-found = store.get_one(Tile(TileCoord(1, 2, 3), metadata={"layer": "roads"}))
-assert (found.data, found.content_type) == (b"pixels", "image/png")
-"""
+TILES = source_of("tilecloud_locks")
 
 
 def test_tilecloud_chain(python, masters):

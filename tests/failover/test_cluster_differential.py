@@ -10,53 +10,12 @@ import pytest
 
 from compat.test_differential import redlock_py  # noqa: F401 - a fixture
 from support.locks import HANG_TIMEOUT, nothing_left
+from support.programs import source_of
 from support.topology import Cluster
 
 pytestmark = pytest.mark.one_python
 
-# Reads one call per line, and replies with one line. Uses only the redlock-py API.
-WORKER = """
-import faulthandler, json, sys
-from concurrent.futures import ThreadPoolExecutor
-import redis
-from redlock import Redlock
-
-faulthandler.dump_traceback_later(100, exit=True)
-TTL = 200_000  # longer than the program can run, so a missing key was released
-port, attempts, max_connections = json.loads(sys.argv[1])
-options = {"host": "127.0.0.1", "port": port, "socket_timeout": 10, "socket_connect_timeout": 10}
-if max_connections:
-    client = redis.Redis(connection_pool=redis.BlockingConnectionPool(max_connections=max_connections, **options))
-else:
-    client = redis.RedisCluster(**options)
-dlm, held = Redlock([client], attempts, 0.2), {}
-
-def lock(name):
-    if granted := dlm.lock(name, TTL):
-        held[name] = granted
-    return bool(granted)
-
-def unlock(name):
-    dlm.unlock(held.pop(name))
-
-def job(name):
-    if granted := lock(name):
-        unlock(name)
-    return granted
-
-def count_failures(names, threads=1):
-    with ThreadPoolExecutor(threads) as pool:
-        return list(pool.map(job, names)).count(False)
-
-def read(names):
-    for name in names:
-        client.get(name)
-
-print("null", flush=True)
-for line in sys.stdin:
-    function, *arguments = json.loads(line)
-    print(json.dumps(globals()[function](*arguments)), flush=True)
-"""
+WORKER = source_of("cluster_client")
 
 
 def read_reply(process):

@@ -12,7 +12,7 @@ import sys
 import pytest
 
 from support.locks import TTL, manager, nothing_left, occupy, with_long_timeout
-from support.programs import run
+from support.programs import run, source_of
 
 LIBRARIES = {
     "gevent": """
@@ -393,52 +393,7 @@ SUBSETS = [
     for subset in itertools.combinations(MODULES, size)
 ]
 
-EVERY_KIND_OF_WAIT = """
-from redlock import LockLost
-
-def lock():
-    held = dlm.lock("lock", 20_000)
-    sleep(0.02)
-    dlm.unlock(held)
-    say("locked")
-
-def block(manager):
-    with manager.mutex("mutex", timeout=5):
-        sleep(0.02)
-    say("entered")
-
-join(*[spawn(lock) for _ in range(3)])
-for manager in (dlm, Redlock.from_url("memory://")):
-    join(*[spawn(block, manager) for _ in range(3)])
-
-# A waiter for the loss must let the holder run, and so must a waiter for the release of a lost mutex.
-shared, calls = dlm.mutex("shared", on_lost=lambda lease: calls.append(lease)), []
-shared.acquire()
-
-def lose():
-    sleep(0.05)
-    dlm.force_release("shared")
-    shared.owned()
-    while not noticed:
-        sleep(0.01)
-    sleep(0.1)
-    say("releasing")
-    try:
-        shared.release()
-    except LockLost:
-        return
-    say("LockLost was not raised")
-
-noticed = False
-holder = spawn(lose)
-say(shared.lease.lost.wait(60))  # longer than the program may run
-noticed = True
-say(shared.acquire(timeout=5))
-shared.release()
-join(holder)
-while not calls:
-    sleep(0.01)
-"""
+EVERY_KIND_OF_WAIT = source_of("greenlet_waits")
 
 
 @pytest.mark.slow

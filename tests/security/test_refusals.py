@@ -105,7 +105,7 @@ def test_untrusted_server_certificate_fails_fast(assert_rejected, spawn, make_tl
 
 @contextlib.contextmanager
 def requiring_client_certificate(authority, version):
-    """Reject each handshake with an alert, as Redis does. The `make_tls_proxy` fixture would only close the connection."""
+    """Reject each handshake with an alert, as Redis does. `make_tls_proxy` would only close the connection."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH, cafile=authority.ca)
     context.load_cert_chain(authority.server)
     context.maximum_version = version

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import textwrap
 import threading
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -16,34 +17,13 @@ if TYPE_CHECKING:
 
     from typing_extensions import Self
 
-PRELUDE = """
-import logging, os, random, signal, sys, threading, time
-from redlock import Lock, Redlock
 
-logging.getLogger("redlock").addHandler(logging.NullHandler())  # otherwise warnings go to stderr, which must stay empty
+def source_of(name: str) -> str:
+    """Return the source of a program in `tests/programs`. Short programs are written inside their tests instead."""
+    return (Path(__file__).parents[1] / "programs" / f"{name}.py").read_text()
 
-def say(*words):
-    print(" ".join(map(str, words)) + chr(10), end="", flush=True)  # one write, so that threads do not mix lines
 
-def hear():
-    return sys.stdin.readline().strip()
-
-def take(dlm, name="r", **options):
-    (mutex := dlm.mutex(name, **options)).acquire()
-    return mutex.lease
-
-async def atake(adlm, name="r", **options):
-    await (mutex := adlm.mutex(name, **options)).acquire()
-    return mutex.lease
-
-def fork():
-    # Python 3.13 warns if other threads run during a fork. The engine has one while it has work left for the masters.
-    end = time.monotonic() + (10 if sys.platform == "linux" else 2)  # only Linux can count native threads
-    while (sys.platform != "linux" or len(os.listdir("/proc/self/task")) > 1) and time.monotonic() < end:
-        time.sleep(0.005)
-    return os.fork()
-
-"""
+PRELUDE = source_of("prelude")
 
 
 class Program:
