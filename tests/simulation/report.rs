@@ -1,6 +1,6 @@
 //! Human-readable reports of simulation runs.
 
-use std::fmt::Write;
+use std::fmt::{Debug, Write};
 
 use super::Bug;
 use super::oracle::Rule;
@@ -33,13 +33,20 @@ const BROKEN: [(Option<Broken>, &str); 7] = [
 ];
 
 fn broken_from_environment() -> Option<Broken> {
-    let name = std::env::var("BROKEN").ok()?;
-    BROKEN.iter().find_map(|(broken, _)| broken.filter(|broken| format!("{broken:?}") == name))
+    let assumptions: Vec<_> = BROKEN.iter().filter_map(|(broken, _)| *broken).collect();
+    choice_from_environment("BROKEN", &assumptions)
+}
+
+/// Returns the choice that an environment variable names, or `None` if it is unset. Panics on any other name.
+fn choice_from_environment<T: Copy + Debug>(variable: &str, choices: &[T]) -> Option<T> {
+    let name = std::env::var(variable).ok().filter(|name| !name.is_empty())?;
+    let choice = choices.iter().find(|choice| format!("{choice:?}") == name);
+    Some(*choice.unwrap_or_else(|| panic!("{variable}={name}: expected one of {choices:?}")))
 }
 
 #[cfg(not(feature = "mutants"))]
-const fn bug_from_environment() -> Option<Bug> {
-    None
+fn bug_from_environment() -> Option<Bug> {
+    choice_from_environment("BUG", &[])
 }
 
 /// How often two clients held the same lock, for each broken assumption.
@@ -63,13 +70,7 @@ mod mutants {
     use super::{Bug, Rule, Run, Seeds, Write, into_docs, runner};
 
     pub fn bug_from_environment() -> Option<Bug> {
-        let name = std::env::var("BUG").ok().filter(|name| !name.is_empty())?;
-        Some(
-            *Bug::ALL
-                .iter()
-                .find(|bug| format!("{bug:?}") == name)
-                .unwrap_or_else(|| panic!("BUG={name}: expected one of {:?}", Bug::ALL)),
-        )
+        super::choice_from_environment("BUG", Bug::ALL)
     }
 
     /// The results of the seeds with a mutant.
