@@ -200,7 +200,7 @@ SIM := $(RUST_TESTS) --test simulation
 SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
-sim: mutants # simulate thousands of scenarios; SEED=n replays one (BUG=NoDrift, BROKEN=Forgets)
+sim: mutants # simulate thousands of scenarios; SEED=n replays one (BUG=NoDrift, BROKEN=DataLoss)
 	$(SIM) $(if $(SEED),invariants_hold) -- --nocapture
 
 soak: mutants ## simulate new seeds for SECONDS=n (default: 600) or SEEDS=n; FIRST_SEED=n reproduces a run

@@ -14,11 +14,11 @@ use redlock::lease::{Lease, Reason, Ttl};
 use redlock::lock_state::LockState;
 use redlock::quorum;
 use redlock::timing::REPLY_TIMEOUT;
-use redlock::wire::script::Extension as Said;
+use redlock::wire::script::Extension;
 use tokio::sync::oneshot;
 
 use super::leases::drift_ms;
-use super::oracle::{Rule, is_foreign};
+use super::oracle::{Violation, is_mismatched_reply};
 use super::plan::{Sharing, log_uniform};
 use super::time::{MS, Nanos, SECOND, as_nanos};
 use super::worker::Activity;
@@ -29,17 +29,17 @@ pub struct Hold {
     pub op: usize,
     pub lease: Arc<SharedLease>,
     /// Whether the driver renews the lock.
-    keeps: bool,
+    renews: bool,
     /// Whether the lock was extended as a plain lock instead of a lease. If so, it is also released as one.
     pub is_plain: bool,
     /// Whether to release the lock as soon as the extension completes.
-    leaving: bool,
+    is_release_due: bool,
     /// When the holder next checks for expiry. `None` once the holder has seen the lock expire.
-    looks_at: Option<Nanos>,
+    expiry_check_at: Option<Nanos>,
 }
 
 /// An explicit extension in progress.
-pub struct Extension {
+pub struct PendingExtension {
     worker: usize,
     pub op: usize,
     ttl: Ttl,
@@ -52,18 +52,18 @@ pub struct Extension {
     began_local: Nanos,
     began_shown: Instant,
     paused_before: Nanos,
-    late_before: Nanos,
+    driver_delay_before: Nanos,
     held_at_start: usize,
     /// Which masters had executed the `SET` at the start. On the others, it may have been in flight.
     set_at_start: Vec<bool>,
     began: Nanos,
     /// The masters that lacked the lock at the start, despite having been healthy for a while.
-    lost_at: Vec<usize>,
-    result: oneshot::Receiver<Ended>,
+    masters_without_lock: Vec<usize>,
+    result: oneshot::Receiver<ExtensionResult>,
 }
 
 /// The result of an extension, of a plain lock or of a lease.
-enum Ended {
+enum ExtensionResult {
     Plain(Result<Extended, Vec<ExtendReply>>),
     Lease(Result<(), Reason>),
 }
@@ -71,14 +71,15 @@ enum Ended {
 impl World {
     /// Starts the caller's work after an acquisition. The caller may extend the lock in the meantime.
     pub fn hold(&mut self, worker: usize, op: usize, held: &Held, lease: Arc<SharedLease>) {
-        let keeps = self.random.random_bool(self.plan.keeps);
-        let until = self.clients[self.workers[worker].client].clock.steady() + held.validity_ms * MS;
+        let renews = self.random.random_bool(self.plan.renews);
+        let until = self.clients[self.workers[worker].client].clock.monotonic() + held.validity_ms * MS;
         let mut at = self.end_of_work(worker, until);
-        if keeps {
-            let shortest = if self.plan.blocks > 0.0 { 2 * self.plan.ttl_ms } else { 1 };
+        if renews {
+            let shortest = if self.plan.blocked_extensions > 0.0 { 2 * self.plan.ttl_ms } else { 1 };
             at = self.now() + log_uniform(&mut self.random, shortest, 3 * self.plan.ttl_ms) * MS;
-            if let Some(after) =
-                self.renew(op).or_else(|| (self.plan.blocks > 0.0).then_some(self.plan.ttl_ms * MS / 4))
+            if let Some(after) = self
+                .start_renewal(op)
+                .or_else(|| (self.plan.blocked_extensions > 0.0).then_some(self.plan.ttl_ms * MS / 4))
             {
                 self.extend_after(worker, op, after);
             }
@@ -89,50 +90,51 @@ impl World {
             let stays = self.random.random_bool(0.5);
             at = if stays { at.max(self.now() + after + self.plan.ttl_ms * MS / 2) } else { at };
         }
-        if self.plan.hands_over {
+        if self.plan.is_released_by_others {
             // Another client is unaware of an in-flight `SET`, so its release could arrive first.
             at = self.now() + 12 * self.plan.longest_delay();
         }
         let expires_at = lease.with(|state| state.expires_at());
-        let mut holding = Hold { op, lease, keeps, is_plain: false, leaving: false, looks_at: Some(Nanos::MAX) };
-        self.look_by(worker, &mut holding, expires_at);
+        let mut holding =
+            Hold { op, lease, renews, is_plain: false, is_release_due: false, expiry_check_at: Some(Nanos::MAX) };
+        self.schedule_expiry_check(worker, &mut holding, expires_at);
         self.workers[worker].activity = Activity::Holding(holding);
         self.schedule(at, Event::Step { worker });
     }
 
     /// Makes the holder check by `expires_at` whether its lock has expired.
-    fn look_by(&mut self, worker: usize, hold: &mut Hold, expires_at: Instant) {
+    fn schedule_expiry_check(&mut self, worker: usize, hold: &mut Hold, expires_at: Instant) {
         let (at, op) = (self.when_over(worker, expires_at), hold.op);
-        if hold.looks_at.is_some_and(|before| at < before) {
-            hold.looks_at = Some(at);
-            self.schedule(at, Event::Tell { worker, op });
+        if hold.expiry_check_at.is_some_and(|before| at < before) {
+            hold.expiry_check_at = Some(at);
+            self.schedule(at, Event::CheckExpiry { worker, op });
         }
     }
 
     fn when_over(&self, worker: usize, expires_at: Instant) -> Nanos {
         let shown = Nanos::try_from(expires_at.since_zero().as_nanos()).unwrap();
-        self.clients[self.workers[worker].client].clock.when_shown(shown)
+        self.clients[self.workers[worker].client].clock.when_reads(shown)
     }
 
     /// Notifies a holder that its lock has expired, unless the lock has since been extended.
-    pub fn tell(&mut self, worker: usize, op: usize) {
+    pub fn check_expiry(&mut self, worker: usize, op: usize) {
         let client = &self.clients[self.workers[worker].client];
         if self.is_paused(self.workers[worker].client) {
-            return self.schedule(client.paused_until, Event::Tell { worker, op });
+            return self.schedule(client.paused_until, Event::CheckExpiry { worker, op });
         }
-        let shown = Duration::from_nanos(client.clock.shown());
+        let shown = Duration::from_nanos(client.clock.read());
         let mut activity = std::mem::replace(&mut self.workers[worker].activity, Activity::Resting);
         if let Activity::Holding(hold) = &mut activity
             && hold.op == op
-            && hold.looks_at.is_some()
+            && hold.expiry_check_at.is_some()
         {
             let expires_at = hold.lease.with(|state| state.expires_at());
-            hold.looks_at = Some(Nanos::MAX);
+            hold.expiry_check_at = Some(Nanos::MAX);
             if expires_at.since_zero() <= shown {
                 self.check_slept(worker, hold);
-                hold.looks_at = None;
+                hold.expiry_check_at = None;
             } else {
-                self.look_by(worker, hold, expires_at);
+                self.schedule_expiry_check(worker, hold, expires_at);
             }
         }
         self.workers[worker].activity = activity;
@@ -144,8 +146,8 @@ impl World {
         let expires_at = hold.lease.with(|state| state.expires_at());
         let due = self.when_over(worker, expires_at).max(client.paused_at);
         let late = self.now().saturating_sub(due);
-        if hold.looks_at.is_some() && late > SECOND + MS {
-            self.violation(Rule::SleptThrough, &format!("op {} had expired {} ms before", hold.op, late / MS));
+        if hold.expiry_check_at.is_some() && late > SECOND + MS {
+            self.violation(Violation::ExpiryUnnoticed, &format!("op {} had expired {} ms before", hold.op, late / MS));
         }
     }
 
@@ -162,20 +164,20 @@ impl World {
         let awaits = |session: usize| self.slots[session].session.awaits(Some(&hold.lease.lock_state().key));
         let mut under_way = self.extensions.iter().filter(|extension| extension.op == hold.op).peekable();
         let is_extending = under_way.peek().is_some();
-        let waits = |extension: &Extension| hold.is_plain && extension.valid_until.is_some();
+        let waits = |extension: &PendingExtension| hold.is_plain && extension.valid_until.is_some();
         if under_way.any(|extension| own || extension.blocked > 0 || waits(extension) || awaits(extension.session)) {
-            hold.leaving = true;
+            hold.is_release_due = true;
             self.workers[worker].activity = Activity::Holding(hold);
             return;
         }
-        if hold.keeps && !is_extending && self.drops(&hold) {
+        if hold.renews && !is_extending && self.draw_abandons(&hold) {
             self.abandon(worker, &hold);
             return self.rest(worker);
         }
         self.begin_unlock(worker, &hold);
     }
 
-    pub fn step_to_extend(&mut self, worker: usize, op: usize) {
+    pub fn extend_if_holding(&mut self, worker: usize, op: usize) {
         let client = self.workers[worker].client;
         if self.is_paused(client) {
             let until = self.clients[client].paused_until;
@@ -193,12 +195,12 @@ impl World {
 
     fn begin_extension(&mut self, worker: usize, hold: &mut Hold) {
         let (lease, lock_state) = (Arc::clone(&hold.lease), Arc::clone(hold.lease.lock_state()));
-        let session = self.take_session(worker, Some(&lock_state.key));
+        let session = self.check_out_session(worker, Some(&lock_state.key));
         let client = self.workers[worker].client;
         let ttl = self.draw_ttl(&lease);
         // A lost lease stays lost. If the lock was later extended by value, only that value remains.
         let has_only_key = lock_state.status().is_over() && !lease.with(|state| state.has_ended());
-        hold.is_plain = !hold.keeps && (self.random.random_bool(0.5) || has_only_key);
+        hold.is_plain = !hold.renews && (self.random.random_bool(0.5) || has_only_key);
         let by_key = || {
             LockState::from_value(lock_state.resources.clone(), lock_state.key.clone(), Arc::clone(&lock_state.script))
         };
@@ -206,50 +208,50 @@ impl World {
         self.log(|| format!("worker {worker} extends, op {}", hold.op));
         self.record_change(hold.op);
         self.record_ttl(hold.op, ttl);
-        let now = self.shown(client);
-        let knows = !hold.is_plain || self.knows_deadline();
+        let now = self.local_time(client);
+        let knows = !hold.is_plain || self.draw_knows_deadline();
         let valid_until = knows.then(|| lease.with(|state| state.expires_at()));
-        let is_blocked = self.plan.blocks > 0.0 && self.random.random_bool(self.plan.blocks);
+        let is_blocked = self.plan.blocked_extensions > 0.0 && self.random.random_bool(self.plan.blocked_extensions);
         let blocked = if is_blocked { self.random.random_range(1..self.plan.ttl_ms * MS) } else { 0 };
-        let mut extension = Extension {
+        let mut extension = PendingExtension {
             blocked,
             worker,
             op: hold.op,
             ttl,
             session,
             lock_state: Arc::clone(&lock_state),
-            is_renewed: hold.keeps,
+            is_renewed: hold.renews,
             valid_until,
-            began_local: self.clients[client].clock.steady(),
+            began_local: self.clients[client].clock.monotonic(),
             began_shown: now,
-            paused_before: self.clients[client].paused_in_all,
-            late_before: self.late_in_all(client),
+            paused_before: self.clients[client].total_paused,
+            driver_delay_before: self.total_driver_delay(client),
             held_at_start: self.masters_with(&lock_state.resources, &lock_state.key),
             set_at_start: self.masters_set(hold.op, &lock_state.key),
             began: self.now(),
-            lost_at: self.masters_that_lost(client, &lock_state),
+            masters_without_lock: self.masters_that_lost(client, &lock_state),
             result: oneshot::channel().1,
         };
         let slot = &self.slots[session].session;
         extension.result = if hold.is_plain {
             let quorum = quorum::majority(self.nodes.len());
             let request = ExtendRequest { lock_state, ttl_ms: ttl.ms, drift_ms: ttl.drift_ms, quorum, valid_until };
-            slot.start(move |masters| async move { Ended::Plain(extend(&masters, &request).await) })
+            slot.start(move |masters| async move { ExtensionResult::Plain(extend(&masters, &request).await) })
         } else {
             slot.start(move |masters| async move {
                 let mut extension = pin!(lease.extend(&masters, ttl));
                 if is_blocked {
                     if let Some(result) = poll_immediate(&mut extension).await {
-                        return Ended::Lease(result);
+                        return ExtensionResult::Lease(result);
                     }
                     masters.handle().sleep(Duration::from_nanos(blocked)).await;
                 }
-                Ended::Lease(extension.await)
+                ExtensionResult::Lease(extension.await)
             })
         };
         self.dirty.insert(session);
         self.extensions.push(extension);
-        self.look_by(worker, hold, ttl.expires_at(now));
+        self.schedule_expiry_check(worker, hold, ttl.expires_at(now));
     }
 
     /// Picks the TTL of an extension: usually unchanged, sometimes shorter or longer.
@@ -263,7 +265,7 @@ impl World {
 
     /// Collects the extensions that completed in a turn of `session`.
     pub fn end_extensions(&mut self, session: usize) {
-        let ended = |(index, extension): (usize, &mut Extension)| {
+        let ended = |(index, extension): (usize, &mut PendingExtension)| {
             (extension.session == session)
                 .then(|| extension.result.try_recv().ok())
                 .flatten()
@@ -275,46 +277,48 @@ impl World {
         }
     }
 
-    fn end_extension(&mut self, extension: &Extension, ended: Ended) {
-        self.give_session(extension.worker, extension.session);
+    fn end_extension(&mut self, extension: &PendingExtension, ended: ExtensionResult) {
+        self.check_in_session(extension.worker, extension.session);
         let client = self.workers[extension.worker].client;
         let mut bound = (extension.ttl.ms * MS / 2).min(as_nanos(REPLY_TIMEOUT)) + self.release_bound();
-        if matches!(ended, Ended::Lease(_)) {
+        if matches!(ended, ExtensionResult::Lease(_)) {
             // The extension may have to wait for a renewal.
-            bound += extension.blocked + self.lease_bound() + self.late_in_all(client) - extension.late_before;
+            bound += extension.blocked + self.lease_bound() + self.total_driver_delay(client)
+                - extension.driver_delay_before;
         }
         self.check_duration(extension.worker, extension.began_local, extension.paused_before, bound, "an extension");
         let quorum = quorum::majority(self.nodes.len());
         match &ended {
-            Ended::Plain(Ok(extended)) => self.check_answers(extension, &extended.replies),
-            Ended::Plain(Err(answers)) => {
-                self.check_answers(extension, answers);
-                let said = answers.iter().filter(|answer| matches!(answer, Ok(Said::Taken | Said::Absent))).count();
-                self.check_heard(extension, said > self.nodes.len() - quorum, &format!("{answers:?}"));
+            ExtensionResult::Plain(Ok(extended)) => self.check_answers(extension, &extended.replies),
+            ExtensionResult::Plain(Err(replies)) => {
+                self.check_answers(extension, replies);
+                let said =
+                    replies.iter().filter(|reply| matches!(reply, Ok(Extension::Taken | Extension::Absent))).count();
+                self.check_heard(extension, said > self.nodes.len() - quorum, &format!("{replies:?}"));
             }
-            Ended::Lease(Ok(())) => self.check_held(extension),
-            Ended::Lease(Err(reason)) => {
+            ExtensionResult::Lease(Ok(())) => self.check_held(extension),
+            ExtensionResult::Lease(Err(reason)) => {
                 self.check_heard(extension, *reason != Reason::Unavailable, &format!("{reason:?}"));
             }
         }
         let activity = std::mem::replace(&mut self.workers[extension.worker].activity, Activity::Resting);
         match activity {
-            Activity::Holding(hold) if hold.op == extension.op => self.go_on(extension, hold, ended),
+            Activity::Holding(hold) if hold.op == extension.op => self.continue_holding(extension, hold, ended),
             other => self.workers[extension.worker].activity = other,
         }
     }
 
-    fn go_on(&mut self, extension: &Extension, mut hold: Hold, ended: Ended) {
-        if let Ended::Plain(Ok(extended)) = ended {
-            self.remember(&(hold.op, extended.validity_ms));
+    fn continue_holding(&mut self, extension: &PendingExtension, mut hold: Hold, ended: ExtensionResult) {
+        if let ExtensionResult::Plain(Ok(extended)) = ended {
+            self.hash_result(&(hold.op, extended.validity_ms));
             self.record_extended(extension, &hold, &extended);
         }
-        if hold.leaving {
+        if hold.is_release_due {
             return self.begin_unlock(extension.worker, &hold);
         }
         // If the extension had to wait for its turn, the lease expires later than first expected.
         let expires_at = hold.lease.with(|state| state.expires_at());
-        self.look_by(extension.worker, &mut hold, expires_at);
+        self.schedule_expiry_check(extension.worker, &mut hold, expires_at);
         // The next extension may overtake this one.
         if self.plan.mixes_ttls > 0.0 && self.random.random_bool(self.plan.mixes_ttls) {
             let pause = log_uniform(&mut self.random, MS / 10, self.plan.ttl_ms * MS);
@@ -324,18 +328,18 @@ impl World {
     }
 
     /// A lock was extended, so its holder relies on it for longer.
-    fn record_extended(&mut self, extension: &Extension, hold: &Hold, extended: &Extended) {
+    fn record_extended(&mut self, extension: &PendingExtension, hold: &Hold, extended: &Extended) {
         let op = extension.op;
         self.log(|| format!("op {op}: EXTENDED for {} ms", extended.validity_ms));
-        self.oracle.extensions += 1;
+        self.history.extensions += 1;
         self.check_held(extension);
-        self.end_belief(&extension.lock_state.key);
+        self.remove_holder(&extension.lock_state.key);
         self.check_validity(op, extended.validity_ms, extended.expires_at);
         // An extension of a plain lock, even a late one, begins a new lease. The old validity still holds.
         hold.lease.with(|state| {
             *state = Lease::new(extension.ttl, extended.expires_at.max(state.expires_at()));
         });
-        self.begin_belief(op, &hold.lease);
+        self.add_holder(op, &hold.lease);
     }
 
     /// Whether an extension of the lock begins at this moment.
@@ -345,7 +349,7 @@ impl World {
 
     /// Whether a quorum has extended the lock in time, although its holder does not know yet.
     pub fn is_just_extended(&self, op: usize, client: usize) -> bool {
-        let (now, quorum) = (self.shown(client), quorum::majority(self.nodes.len()));
+        let (now, quorum) = (self.local_time(client), quorum::majority(self.nodes.len()));
         self.extensions.iter().filter(|extension| extension.op == op).any(|extension| {
             let (lock_state, began) = (&extension.lock_state, extension.began_shown);
             extension.valid_until.is_some_and(|until| began < until)
@@ -355,28 +359,28 @@ impl World {
     }
 
     /// Checks that a quorum had the lock before it was extended.
-    fn check_held(&mut self, extension: &Extension) {
-        let Extension { op, held_at_start, .. } = *extension;
+    fn check_held(&mut self, extension: &PendingExtension) {
+        let PendingExtension { op, held_at_start, .. } = *extension;
         let is_set = self.masters_set(op, &extension.lock_state.key);
         let arrived = extension.set_at_start.iter().zip(is_set).filter(|&(&before, now)| now && !before).count();
         let is_revived = held_at_start + arrived < quorum::majority(self.nodes.len());
-        if is_revived && !extension.is_renewed && self.plan.broken.is_none() {
-            self.violation(Rule::Revived, &format!("op {op} was on {held_at_start} masters and is extended"));
+        if is_revived && !extension.is_renewed && self.plan.violated_assumption.is_none() {
+            self.violation(Violation::Revived, &format!("op {op} was on {held_at_start} masters and is extended"));
         }
     }
 
-    fn check_answers(&mut self, extension: &Extension, answers: &[ExtendReply]) {
-        for (master, answer) in answers.iter().enumerate() {
+    fn check_answers(&mut self, extension: &PendingExtension, replies: &[ExtendReply]) {
+        for (master, reply) in replies.iter().enumerate() {
             let facts = self.facts_of(extension.op, &extension.lock_state.key, master);
-            let is_true = match answer {
-                Ok(Said::Extended) => facts.iter().all(|facts| facts.extended),
-                Ok(Said::Taken) => facts.iter().any(|facts| facts.taken),
-                Ok(Said::Absent) => facts.iter().any(|facts| facts.not_there),
-                Err(error) => !is_foreign(error),
+            let is_true = match reply {
+                Ok(Extension::Extended) => facts.iter().all(|facts| facts.extended),
+                Ok(Extension::Taken) => facts.iter().any(|facts| facts.taken),
+                Ok(Extension::Absent) => facts.iter().any(|facts| facts.not_there),
+                Err(error) => !is_mismatched_reply(error),
             };
             if !is_true {
-                let what = format!("master {master}: wrong extension result {answer:?}: {facts:?}");
-                self.violation(Rule::WrongReply, &what);
+                let what = format!("master {master}: wrong extension result {reply:?}: {facts:?}");
+                self.violation(Violation::WrongReply, &what);
             }
         }
     }
@@ -387,29 +391,35 @@ impl World {
         let has = |master: usize, resource: &Vec<u8>| self.nodes[master].master.has(resource, &lock_state.key);
         let lost = |&master: &usize| !lock_state.resources.iter().all(|resource| has(master, resource));
         let is_known = |master: usize| self.clients[client].healths[master].1.is_healthy();
-        let reached = |&master: &usize| is_known(master) && self.was_within_reach(client, master, self.now());
+        let reached = |&master: &usize| is_known(master) && self.was_healthy(client, master, self.now());
         (0..self.nodes.len()).filter(lost).filter(reached).collect()
     }
 
     /// Checks that an extension reports a loss if enough masters can confirm the loss in time.
-    fn check_heard(&mut self, extension: &Extension, was_heard: bool, how: &str) {
-        let Extension { op, ttl, worker, began, .. } = *extension;
+    fn check_heard(&mut self, extension: &PendingExtension, was_heard: bool, how: &str) {
+        let PendingExtension { op, ttl, worker, began, .. } = *extension;
         let client = self.workers[worker].client;
         let needed = self.nodes.len() - quorum::majority(self.nodes.len()) + 1;
         let enough = 16 * self.plan.longest_delay();
-        let had_time = ttl.ms * MS / 2 > enough && self.plan.is_patient() && !self.plan.is_crowded();
+        let had_time =
+            ttl.ms * MS / 2 > enough && self.plan.timeouts_cover_latency() && !self.plan.has_small_send_buffer();
         let until = extension.valid_until.map_or(Duration::MAX, Instant::since_zero);
         let in_time = until.saturating_sub(Duration::from_nanos(enough)) > extension.began_shown.since_zero();
-        let untroubled = |&&master: &&usize| self.trouble[client][master] < began;
-        let could = extension.lost_at.iter().filter(untroubled).count();
-        let paused = self.clients[client].paused_in_all > extension.paused_before || self.is_paused(client);
+        let untroubled = |&&master: &&usize| self.faulty_until[client][master] < began;
+        let could = extension.masters_without_lock.iter().filter(untroubled).count();
+        let paused = self.clients[client].total_paused > extension.paused_before || self.is_paused(client);
         // After a release, the extension contacts no more masters. The release may also delete the key before the
         // extension arrives.
         let goes_on = !extension.lock_state.status().is_releasing() && !self.is_being_released(op);
-        let counts = had_time && in_time && !paused && goes_on && !extension.is_renewed && self.plan.broken.is_none();
+        let counts = had_time
+            && in_time
+            && !paused
+            && goes_on
+            && !extension.is_renewed
+            && self.plan.violated_assumption.is_none();
         if counts && could >= needed && !was_heard {
             let what = format!("op {op}: {could} masters had lost the lock, but the result is {how}");
-            self.violation(Rule::Unheard, &what);
+            self.violation(Violation::ExtendMissedLoss, &what);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use redlock::wire::fence::{ACQUIRE, BUMP};
 
-use super::master::{Did, Master};
+use super::master::{CommandEffect, Master};
 use super::resp::{bulk, integer};
 use super::time::{MS, Nanos, SECOND};
 
@@ -34,7 +34,7 @@ impl Script {
 }
 
 /// The lock key, the fence key and the caller's lock value.
-struct Call<'a> {
+struct FenceCall<'a> {
     lock: &'a [u8],
     fence: &'a [u8],
     key: &'a [u8],
@@ -42,46 +42,46 @@ struct Call<'a> {
 
 impl Master {
     /// Runs a fencing script.
-    pub fn fence(&mut self, script: Script, words: &[&[u8]]) -> (Vec<u8>, Did) {
+    pub fn run_fence_script(&mut self, script: Script, words: &[&[u8]]) -> (Vec<u8>, CommandEffect) {
         match *words {
             [lock, fence, key, ttl_ms, token, _] if script.acquires => {
-                self.acquire(script, &Call { lock, fence, key }, number(ttl_ms), number(token))
+                self.acquire(script, &FenceCall { lock, fence, key }, number(ttl_ms), number(token))
             }
-            [lock, fence, key, token, _] => self.bump(script, &Call { lock, fence, key }, number(token)),
+            [lock, fence, key, token, _] => self.bump(script, &FenceCall { lock, fence, key }, number(token)),
             _ => panic!("a fencing script called with {} arguments", words.len()),
         }
     }
 
-    fn acquire(&mut self, script: Script, call: &Call<'_>, ttl_ms: u64, token: u64) -> (Vec<u8>, Did) {
+    fn acquire(&mut self, script: Script, call: &FenceCall<'_>, ttl_ms: u64, token: u64) -> (Vec<u8>, CommandEffect) {
         let (floor, greatest) = self.fences(call.fence);
         let (resource, key) = (call.lock.to_vec(), call.key.to_vec());
         if self.value(call.lock).is_some_and(|owner| owner != call.key) {
-            return (reply(false, false, greatest), Did::Set { resource, key, granted: false, ttl_ms });
+            return (reply(false, false, greatest), CommandEffect::Set { resource, key, granted: false, ttl_ms });
         }
-        if self.out_of_memory {
-            return (b"-OOM command not allowed when used memory > 'maxmemory'.\r\n".to_vec(), Did::Refused);
+        if self.is_out_of_memory {
+            return (b"-OOM command not allowed when used memory > 'maxmemory'.\r\n".to_vec(), CommandEffect::Refused);
         }
         let farthest = (self.time_us() + MINUTE_US).max(floor + 1_000_000);
         let accepted = script.accepts(token, floor) && token <= farthest;
         if accepted {
             self.store(call.fence, token.to_string().as_bytes(), u64::MAX / 2);
         }
-        let ttl_ms = self.left(call.lock).unwrap_or_default().max(ttl_ms);
+        let ttl_ms = self.ttl_ms(call.lock).unwrap_or_default().max(ttl_ms);
         self.store(call.lock, call.key, ttl_ms);
         let greatest = if accepted { token } else { greatest };
-        (reply(true, accepted, greatest), Did::Set { resource, key, granted: true, ttl_ms })
+        (reply(true, accepted, greatest), CommandEffect::Set { resource, key, granted: true, ttl_ms })
     }
 
-    fn bump(&mut self, script: Script, call: &Call<'_>, token: u64) -> (Vec<u8>, Did) {
+    fn bump(&mut self, script: Script, call: &FenceCall<'_>, token: u64) -> (Vec<u8>, CommandEffect) {
         let (floor, greatest) = self.fences(call.fence);
         if self.value(call.lock) != Some(call.key) {
-            return (reply(false, false, greatest), Did::Other);
+            return (reply(false, false, greatest), CommandEffect::Other);
         }
         let accepted = script.accepts(token, floor);
         if accepted {
             self.store(call.fence, token.to_string().as_bytes(), u64::MAX / 2);
         }
-        (reply(true, accepted, if accepted { token } else { greatest }), Did::Other)
+        (reply(true, accepted, if accepted { token } else { greatest }), CommandEffect::Other)
     }
 
     /// Returns the number that a token must exceed, and the greatest token seen.
@@ -91,7 +91,7 @@ impl Master {
     }
 
     fn time_us(&self) -> u64 {
-        (EPOCH + self.clock.shown()) / (MS / 1000)
+        (EPOCH + self.clock.read()) / (MS / 1000)
     }
 }
 

@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 COPY = ROOT / "target" / "mutants"
 
 # CHOICE is the branch inserted before a mutated expression. SWITCH is the source of the generated `mutants` module.
-CHOICE = "if crate::mutants::is(crate::mutants::Bug::{bug}) {{ {code} }} else "
+CHOICE = "if crate::mutants::is(crate::mutants::Mutant::{bug}) {{ {code} }} else "
 SWITCH = """\
 //! The mutants from `tests/simulation/mutants.diff`, and the switch that enables one of them.
 
@@ -21,25 +21,25 @@ use std::cell::Cell;
 
 /// A mutant: a deliberate bug, modeled on bugs in other lock managers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Bug {{
+pub enum Mutant {{
 {variants}}}
 
-impl Bug {{
+impl Mutant {{
     /// Every mutant, in the order of `mutants.diff`.
     pub const ALL: &[Self] = &[{all}];
 }}
 
 thread_local! {{
-    static ACTIVE: Cell<Option<Bug>> = const {{ Cell::new(None) }};
+    static ACTIVE: Cell<Option<Mutant>> = const {{ Cell::new(None) }};
 }}
 
 /// Enables only the given mutant on the current thread. `None` disables all mutants.
-pub fn activate(bug: Option<Bug>) {{
+pub fn activate(bug: Option<Mutant>) {{
     ACTIVE.set(bug);
 }}
 
 /// Returns whether `bug` is enabled on the current thread.
-pub(crate) fn is(bug: Bug) -> bool {{
+pub(crate) fn is(bug: Mutant) -> bool {{
     ACTIVE.get() == Some(bug)
 }}
 """

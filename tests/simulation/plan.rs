@@ -9,26 +9,26 @@ use super::master::Kind;
 use super::time::{MS, Nanos, RATE_BOUND_PPM, SECOND, as_nanos};
 
 /// The seeds of `make soak` start here. Most generate small scenarios, so that many can run.
-const FRESH: u64 = 1 << 40;
+const FIRST_SMALL_SEED: u64 = 1 << 40;
 
 /// The maximum delay of a notification.
-pub const LATEST_PUSH: Nanos = 300 * MS;
+pub const MAX_PUSH_DELAY: Nanos = 300 * MS;
 
 /// A deliberate violation of a Redlock assumption, with or without a mitigation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Broken {
+pub enum ViolatedAssumption {
     /// Masters restart immediately without their data.
-    Forgets,
+    DataLoss,
     /// Masters restart without their data, but only after the longest TTL.
-    ForgetsLong,
+    DataLossWithDelayedRestart,
     /// Masters restart immediately without their data, but clients use `restart_guard`.
-    ForgetsGuarded,
+    DataLossWithRestartGuard,
     /// A master's clock jumps forward by an hour.
     ClockJumps,
     /// A client's clock is 5 % slow, which is more than the drift allows for.
-    ClockCrawls,
+    SlowClock,
     /// A client is paused between checking its lock and acting.
-    ActsBlindly,
+    PauseAfterCheck,
 }
 
 /// How a client's callers share its sessions.
@@ -55,29 +55,29 @@ pub struct ClientPlan {
 #[derive(Debug, Clone)]
 pub enum Fault {
     /// A master's process freezes, but its kernel keeps running.
-    Freeze { master: usize, lasting: Nanos },
+    Freeze { master: usize, duration: Nanos },
     /// A master's process is killed and restarted.
-    Kill { master: usize, lasting: Nanos, forgets: bool },
+    Kill { master: usize, duration: Nanos, loses_data: bool },
     /// A master's machine loses power temporarily.
-    PowerCut { master: usize, lasting: Nanos, forgets: bool },
+    PowerCut { master: usize, duration: Nanos, loses_data: bool },
     /// All connections between a client and a master are reset.
     Reset { client: usize, master: usize },
     /// A master drops its connections to a client without notifying the client.
     HalfOpen { client: usize, master: usize },
     /// A client is temporarily partitioned from a master. Afterward, the data arrives or the connections are reset.
-    Stall { client: usize, master: usize, lasting: Nanos, reset: bool },
+    Stall { client: usize, master: usize, duration: Nanos, reset: bool },
     /// A client's process is paused, but its kernel keeps running.
-    Pause { client: usize, lasting: Nanos },
+    Pause { client: usize, duration: Nanos },
     /// The process of a client dies, or its whole machine. Only in the first case are its connections closed.
-    Die { client: usize, is_killed: bool },
+    Crash { client: usize, is_killed: bool },
     /// A client's machine is suspended. Its clock continues, but its timers do not.
-    Suspend { client: usize, lasting: Nanos },
+    Suspend { client: usize, duration: Nanos },
     /// A client's wall clock is stepped. The engine only uses that clock for its first token proposal.
     SetWallClock { client: usize, by: i64 },
     /// `SCRIPT FLUSH`.
     FlushScripts { master: usize },
     /// A master rejects `SET` with `-OOM`.
-    OutOfMemory { master: usize, lasting: Nanos },
+    OutOfMemory { master: usize, duration: Nanos },
     /// A master's clock jumps.
     ClockJump { master: usize, by: i64 },
     /// An operator deletes all locks on the running masters.
@@ -98,14 +98,14 @@ pub struct Plan {
     /// How many packets in a thousand are late, by up to half a second.
     pub late_per_mille: u32,
     /// The maximum fragment size, in bytes.
-    pub piece: usize,
-    pub room: usize,
-    pub pushes: bool,
+    pub max_fragment_bytes: usize,
+    pub send_buffer_bytes: usize,
+    pub has_spurious_pushes: bool,
     /// Which masters send no notifications of changed keys.
     pub untracked: Vec<bool>,
     /// The fraction of notifications that are lost.
     pub lost_pushes: f64,
-    /// The fraction of notifications that are late, by up to [`LATEST_PUSH`].
+    /// The fraction of notifications that are late, by up to [`MAX_PUSH_DELAY`].
     pub late_pushes: f64,
     pub resources: usize,
     /// Whether the resources are the permits of one semaphore.
@@ -113,7 +113,7 @@ pub struct Plan {
     /// The fraction of callers that are readers. If there are any, most others are writers.
     pub readers: f64,
     /// The fraction of callers with a single attempt or a timeout of a few round trips, if the others have a timeout.
-    pub impatient: f64,
+    pub short_timeouts: f64,
     /// The fraction of holders that use `min_hold`.
     pub min_holds: f64,
     /// Whether callers hold the lock only briefly and reacquire it immediately.
@@ -121,32 +121,32 @@ pub struct Plan {
     /// The fraction of callers that want a fencing token.
     pub fenced: f64,
     /// The fraction of callers that lock several resources together.
-    pub several: f64,
+    pub multi_resource: f64,
     /// The fraction of holders that extend explicitly, and the fraction that use automatic renewal.
     pub extends: f64,
-    pub keeps: f64,
+    pub renews: f64,
     /// The fraction of extensions that request a different TTL.
     pub mixes_ttls: f64,
     /// The fraction of extensions of renewed leases whose caller stops reading replies, like a blocked event loop.
-    pub blocks: f64,
+    pub blocked_extensions: f64,
     pub cancels: f64,
     pub ttl_ms: u64,
-    pub tries: u64,
+    pub attempts: u64,
     pub retry_delay: Nanos,
     /// The acquisition timeout. If set, the number of attempts is unlimited.
     pub timeout: Option<Nanos>,
     pub socket_timeout: Nanos,
     /// A caller's minimum delay between two locks.
-    pub rest: Nanos,
+    pub min_think_time: Nanos,
     /// No operation begins after this time, or after this many operations.
     pub end: Nanos,
     pub operations: usize,
     pub faults: Vec<(Nanos, Fault)>,
-    pub broken: Option<Broken>,
+    pub violated_assumption: Option<ViolatedAssumption>,
     /// Whether latency is so high that opening a connection takes longer than a round.
-    pub is_distant: bool,
+    pub has_high_latency: bool,
     /// Whether each lock is released by another client, which knows only the lock value.
-    pub hands_over: bool,
+    pub is_released_by_others: bool,
     /// How far each reading moves the clock of a client, in nanoseconds. With 0, no time passes within a turn.
     pub tick: i64,
 }
@@ -163,12 +163,13 @@ impl Plan {
     }
 
     /// Generates the scenario for `seed`, independently of the mutant.
-    pub fn new(seed: u64, broken: Option<Broken>) -> Self {
+    pub fn new(seed: u64, violated_assumption: Option<ViolatedAssumption>) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
-        let masters: Vec<_> = (0..random.random_range(1..=7)).map(|_| (kind(&mut random), ppm(&mut random))).collect();
-        let hands_over = broken.is_none() && seed % 20 == 6 && masters.len() > 2;
+        let masters: Vec<_> =
+            (0..random.random_range(1..=7)).map(|_| (draw_kind(&mut random), draw_clock_rate(&mut random))).collect();
+        let is_released_by_others = violated_assumption.is_none() && seed % 20 == 6 && masters.len() > 2;
         let untracked = masters.iter().map(|_| random.random_bool(0.1)).collect();
-        let clients = (0..random.random_range(2..=6)).map(|_| client(&mut random)).collect();
+        let clients = (0..random.random_range(2..=6)).map(|_| draw_client(&mut random)).collect();
         let ttl_ms = log_uniform(&mut random, 30, 4000);
         let end = (8 * ttl_ms * MS).clamp(2 * SECOND, 10 * SECOND);
         let mut plan = Self {
@@ -178,78 +179,84 @@ impl Plan {
             delays: Vec::new(),
             jitter: random.random_range(0..=5),
             late_per_mille: 0,
-            piece: if random.random_bool(0.2) { random.random_range(1..=9) } else { usize::MAX },
-            room: if random.random_bool(0.1) { random.random_range(20..=200) } else { 1 << 16 },
-            pushes: random.random_bool(0.2),
+            max_fragment_bytes: if random.random_bool(0.2) { random.random_range(1..=9) } else { usize::MAX },
+            send_buffer_bytes: if random.random_bool(0.1) { random.random_range(20..=200) } else { 1 << 16 },
+            has_spurious_pushes: random.random_bool(0.2),
             untracked,
             lost_pushes: *[0.0, 0.0, 0.1, 0.5, 1.0].choose(&mut random).unwrap(),
             late_pushes: 0.1,
             resources: random.random_range(1..=3),
             is_semaphore: false,
             readers: 0.0,
-            impatient: 0.0,
+            short_timeouts: 0.0,
             min_holds: 0.0,
             is_overloaded: false,
             fenced: *[0.0, 0.0, 0.5, 1.0].choose(&mut random).unwrap(),
-            several: *[0.0, 0.0, 0.5].choose(&mut random).unwrap(),
+            multi_resource: *[0.0, 0.0, 0.5].choose(&mut random).unwrap(),
             extends: *[0.0, 0.6].choose(&mut random).unwrap(),
-            keeps: *[0.0, 0.0, 0.5].choose(&mut random).unwrap(),
+            renews: *[0.0, 0.0, 0.5].choose(&mut random).unwrap(),
             mixes_ttls: 0.0,
-            blocks: 0.0,
+            blocked_extensions: 0.0,
             cancels: *[0.05, 0.05, 0.3].choose(&mut random).unwrap(),
             ttl_ms,
-            tries: log_uniform(&mut random, 1, 20),
+            attempts: log_uniform(&mut random, 1, 20),
             retry_delay: log_uniform(&mut random, 2, 200) * MS,
             timeout: None,
             socket_timeout: match log_uniform(&mut random, 20, 1000) {
                 250..700 => as_nanos(REPLY_TIMEOUT),
                 other => other * MS,
             },
-            rest: 1000,
+            min_think_time: 1000,
             end,
             operations: random.random_range(15..=45),
             faults: Vec::new(),
-            broken,
-            is_distant: broken.is_none() && seed % 20 == 7,
-            hands_over,
+            violated_assumption,
+            has_high_latency: violated_assumption.is_none() && seed % 20 == 7,
+            is_released_by_others,
             tick: 0,
         };
-        let is_fresh = seed >= FRESH;
-        if is_fresh {
+        let is_small = seed >= FIRST_SMALL_SEED;
+        if is_small {
             plan.shrink(&mut random);
         }
         plan.draw_delays(&mut random);
         plan.draw_timeout(&mut random);
-        if broken.is_some() {
-            plan.break_it(&mut random);
+        if violated_assumption.is_some() {
+            plan.violate_assumption(&mut random);
         } else if random.random_bool(0.8) {
             plan.late_per_mille = *[0, 0, 1, 10].choose(&mut random).unwrap();
             plan.draw_faults(&mut random);
         }
         plan.mixes_ttls = *[0.0, 0.0, 0.5].choose(&mut random).unwrap();
-        if !plan.faults.is_empty() && broken.is_none() && random.random_bool(0.15) {
-            plan.silence(&mut random);
+        if !plan.faults.is_empty() && violated_assumption.is_none() && random.random_bool(0.15) {
+            plan.freeze_all_masters(&mut random);
         }
         match seed % 20 {
-            7 if plan.is_distant => plan.draw_distance(&mut random),
-            3 if broken.is_none() && is_fresh => plan.draw_deaths(&mut random),
-            5 if broken.is_none() => plan.draw_suspends(&mut random),
-            6 if plan.hands_over => plan.draw_restarts(&mut random),
-            9 if broken.is_none() && (!is_fresh || random.random_bool(0.3)) => plan.draw_silence(&mut random),
-            1 if broken.is_none() && is_fresh => plan.draw_load(&mut random),
-            11 if broken.is_none() && is_fresh && random.random_bool(0.5) => plan.draw_overload(&mut random),
-            13 if broken.is_none() && is_fresh => (plan.keeps, plan.mixes_ttls, plan.blocks) = (1.0, 0.8, 0.8),
-            17 if broken.is_none() => plan.draw_deletions(&mut random),
+            7 if plan.has_high_latency => plan.draw_distance(&mut random),
+            3 if violated_assumption.is_none() && is_small => plan.draw_deaths(&mut random),
+            5 if violated_assumption.is_none() => plan.draw_suspends(&mut random),
+            6 if plan.is_released_by_others => plan.draw_restarts(&mut random),
+            9 if violated_assumption.is_none() && (!is_small || random.random_bool(0.3)) => {
+                plan.draw_silence(&mut random);
+            }
+            1 if violated_assumption.is_none() && is_small => plan.draw_load(&mut random),
+            11 if violated_assumption.is_none() && is_small && random.random_bool(0.5) => {
+                plan.draw_overload(&mut random);
+            }
+            13 if violated_assumption.is_none() && is_small => {
+                (plan.renews, plan.mixes_ttls, plan.blocked_extensions) = (1.0, 0.8, 0.8);
+            }
+            17 if violated_assumption.is_none() => plan.draw_deletions(&mut random),
             _ => {}
         }
-        if is_fresh {
+        if is_small {
             let timeout = plan.timeout.unwrap_or(0);
             plan.retry_delay = plan.retry_delay.max(timeout / 10);
         }
-        if broken.is_none() && !plan.is_distant && !plan.hands_over {
+        if violated_assumption.is_none() && !plan.has_high_latency && !plan.is_released_by_others {
             plan.draw_calls(&mut random);
         }
-        if broken.is_none() && !plan.is_semaphore {
+        if violated_assumption.is_none() && !plan.is_semaphore {
             plan.readers = *[0.0, 0.0, 0.0, 0.5, 0.8].choose(&mut random).unwrap();
             if seed % 20 == 19 && plan.readers > 0.0 {
                 plan.draw_busy_readers(&mut random);
@@ -260,9 +267,9 @@ impl Plan {
 
     /// Usually picks fewer callers, fewer operations and larger fragments. Single-byte fragments dominate the run time.
     fn shrink(&mut self, random: &mut StdRng) {
-        self.piece = self.piece.saturating_mul(random.random_range(1..=30));
-        if self.piece < 10 {
-            (self.operations, self.tries) = (3, self.tries.min(3));
+        self.max_fragment_bytes = self.max_fragment_bytes.saturating_mul(random.random_range(1..=30));
+        if self.max_fragment_bytes < 10 {
+            (self.operations, self.attempts) = (3, self.attempts.min(3));
         } else if random.random_bool(0.01) {
             return;
         }
@@ -273,17 +280,17 @@ impl Plan {
     }
 
     /// Whether the scenario is fault-free.
-    pub fn is_calm(&self) -> bool {
-        self.faults.is_empty() && self.late_per_mille == 0 && self.broken.is_none()
+    pub fn is_fault_free(&self) -> bool {
+        self.faults.is_empty() && self.late_per_mille == 0 && self.violated_assumption.is_none()
     }
 
     /// Whether send buffers are so small that decisions may be written much later.
-    pub const fn is_crowded(&self) -> bool {
-        self.room < 1024
+    pub const fn has_small_send_buffer(&self) -> bool {
+        self.send_buffer_bytes < 1024
     }
 
     /// Whether a new connection is ready well before the connect timeout.
-    pub fn is_patient(&self) -> bool {
+    pub fn timeouts_cover_latency(&self) -> bool {
         self.socket_timeout.min(as_nanos(REPLY_TIMEOUT)) > 16 * self.longest_delay()
     }
 
@@ -304,15 +311,15 @@ impl Plan {
         let mut delay = || random.random_range(100..=200) * MS;
         self.delays.iter_mut().flatten().for_each(|each| *each = delay());
         (self.jitter, self.late_per_mille) = (0, 0);
-        (self.piece, self.room) = (usize::MAX, 1 << 16);
-        (self.tries, self.retry_delay, self.timeout) = (30, 200 * MS, None);
+        (self.max_fragment_bytes, self.send_buffer_bytes) = (usize::MAX, 1 << 16);
+        (self.attempts, self.retry_delay, self.timeout) = (30, 200 * MS, None);
         self.ttl_ms = self.ttl_ms.max(5000);
         self.socket_timeout = as_nanos(REPLY_TIMEOUT);
         self.faults.clear();
     }
 
     /// Whether a machine is sometimes suspended.
-    pub fn sleeps(&self) -> bool {
+    pub fn has_suspends(&self) -> bool {
         self.faults.iter().any(|(_, fault)| matches!(fault, Fault::Suspend { .. }))
     }
 
@@ -321,49 +328,49 @@ impl Plan {
         self.ttl_ms = self.ttl_ms.max(log_uniform(random, 2000, 8000));
         self.end = 10 * SECOND;
         for client in 0..self.clients.len() {
-            let lasting = log_uniform(random, self.ttl_ms / 2, 4 * self.ttl_ms) * MS;
-            self.faults.push((random.random_range(0..self.end), Fault::Suspend { client, lasting }));
+            let duration = log_uniform(random, self.ttl_ms / 2, 4 * self.ttl_ms) * MS;
+            self.faults.push((random.random_range(0..self.end), Fault::Suspend { client, duration }));
         }
     }
 
     /// Scenario: all masters become unresponsive to busy clients, and callers make only one or two attempts.
     fn draw_silence(&mut self, random: &mut StdRng) {
-        self.bring_near(random);
+        self.use_fast_network(random);
         self.clients.truncate(2);
         self.clients.iter_mut().for_each(|client| client.workers = random.random_range(4..=8));
-        (self.tries, self.timeout) = (random.random_range(1..=2), None);
+        (self.attempts, self.timeout) = (random.random_range(1..=2), None);
         self.retry_delay = log_uniform(random, 2, 50) * MS;
         self.end = SECOND;
-        self.silence(random);
+        self.freeze_all_masters(random);
         self.operations = 300;
     }
 
     /// Scenario: a minority of the masters is down, and the locks are deleted on all others.
     fn draw_deletions(&mut self, random: &mut StdRng) {
-        self.bring_near(random);
-        let lasting = self.end;
+        self.use_fast_network(random);
+        let duration = self.end;
         let minority = (self.masters.len() - 1) / 2;
         for master in 0..random.random_range(0..=minority).max(1).min(minority) {
             let dies = random.random_bool(0.8);
-            let killed = Fault::Kill { master, lasting, forgets: false };
-            self.faults.push((0, if dies { killed } else { Fault::Freeze { master, lasting } }));
+            let killed = Fault::Kill { master, duration, loses_data: false };
+            self.faults.push((0, if dies { killed } else { Fault::Freeze { master, duration } }));
         }
         self.faults.extend((0..12).map(|_| (random.random_range(0..self.end), Fault::Delete)));
-        (self.extends, self.keeps) = (1.0, random.random_range(0.0..=1.0));
+        (self.extends, self.renews) = (1.0, random.random_range(0.0..=1.0));
         self.operations *= 2;
     }
 
     /// Scenario: many clients wait for one lock, and some of them die.
     fn draw_deaths(&mut self, random: &mut StdRng) {
-        self.bring_near(random);
-        self.clients = (0..random.random_range(3..=5)).map(|_| client(random)).collect();
+        self.use_fast_network(random);
+        self.clients = (0..random.random_range(3..=5)).map(|_| draw_client(random)).collect();
         self.draw_delays(random);
         self.delays.iter_mut().flatten().for_each(|delay| *delay = random.random_range(MS / 20..=MS));
         (self.resources, self.operations) = (1, 30);
-        (self.tries, self.timeout) = (u64::MAX, Some(20 * SECOND));
+        (self.attempts, self.timeout) = (u64::MAX, Some(20 * SECOND));
         self.retry_delay = log_uniform(random, 50, 1000) * MS;
         for client in 0..random.random_range(1..self.clients.len()) {
-            let died = Fault::Die { client, is_killed: random.random_bool(0.5) };
+            let died = Fault::Crash { client, is_killed: random.random_bool(0.5) };
             self.faults.push((random.random_range(0..self.end / 2), died));
         }
     }
@@ -371,40 +378,40 @@ impl Plan {
     /// Scenario: one client's callers wait for one lock on a busy machine. Time passes within a turn, and the process
     /// is often descheduled for a few milliseconds, so replies and timers become due together.
     fn draw_load(&mut self, random: &mut StdRng) {
-        self.bring_near(random);
+        self.use_fast_network(random);
         self.clients.truncate(1);
         self.clients[0].workers = random.random_range(4..=6);
         (self.resources, self.operations, self.tick) = (1, 8, 1);
         (self.ttl_ms, self.end, self.lost_pushes) = (500, 2 * SECOND, 0.0);
-        (self.tries, self.retry_delay, self.timeout) = (u64::MAX, 30 * MS, Some(30 * SECOND));
+        (self.attempts, self.retry_delay, self.timeout) = (u64::MAX, 30 * MS, Some(30 * SECOND));
         for at in (0..self.end / (10 * MS)).map(|step| step * 10 * MS) {
-            self.faults.push((at, Fault::Pause { client: 0, lasting: random.random_range(MS..=8 * MS) }));
+            self.faults.push((at, Fault::Pause { client: 0, duration: random.random_range(MS..=8 * MS) }));
         }
     }
 
     /// Scenario: far more calls want one lock than it can serve, and each waits only for a few round trips.
     fn draw_overload(&mut self, random: &mut StdRng) {
-        self.bring_near(random);
+        self.use_fast_network(random);
         self.clients.truncate(random.random_range(1..=3));
         self.clients.iter_mut().for_each(|client| client.workers = random.random_range(4..=8));
         self.masters.iter_mut().for_each(|(kind, _)| *kind = Kind::Valkey9);
         self.untracked.fill(false);
         self.delays.iter_mut().flatten().for_each(|delay| *delay = random.random_range(4 * MS..=6 * MS));
         (self.jitter, self.lost_pushes, self.late_pushes) = (0, 0.0, 0.0);
-        (self.resources, self.operations, self.rest) = (1, 100, MS / 10);
-        (self.extends, self.keeps) = (0.0, 0.0);
-        (self.tries, self.timeout) = (u64::MAX, Some(log_uniform(random, 10, 150) * MS));
+        (self.resources, self.operations, self.min_think_time) = (1, 100, MS / 10);
+        (self.extends, self.renews) = (0.0, 0.0);
+        (self.attempts, self.timeout) = (u64::MAX, Some(log_uniform(random, 10, 150) * MS));
         self.is_overloaded = true;
     }
 
     /// Scenario: the reads of one lock overlap all the time, with different TTLs, and few callers write.
     fn draw_busy_readers(&mut self, random: &mut StdRng) {
-        self.bring_near(random);
+        self.use_fast_network(random);
         self.clients.truncate(2);
         self.clients.iter_mut().for_each(|client| client.workers = random.random_range(4..=6));
         (self.resources, self.operations, self.readers) = (1, 60, 0.95);
-        (self.extends, self.mixes_ttls, self.impatient) = (0.6, 0.8, 0.0);
-        (self.tries, self.timeout, self.retry_delay) = (u64::MAX, Some(20 * SECOND), 200 * MS);
+        (self.extends, self.mixes_ttls, self.short_timeouts) = (0.6, 0.8, 0.0);
+        (self.attempts, self.timeout, self.retry_delay) = (u64::MAX, Some(20 * SECOND), 200 * MS);
     }
 
     /// Picks the features that callers use besides plain locks.
@@ -412,7 +419,7 @@ impl Plan {
         if random.random_bool(0.2) {
             (self.is_semaphore, self.resources) = (true, self.resources.max(2));
         }
-        self.impatient = *[0.0, 0.0, 0.5].choose(random).unwrap();
+        self.short_timeouts = *[0.0, 0.0, 0.5].choose(random).unwrap();
         self.min_holds = if self.is_overloaded { 0.0 } else { *[0.0, 0.0, 0.5].choose(random).unwrap() };
     }
 
@@ -423,35 +430,35 @@ impl Plan {
     }
 
     /// Whether the only fault is a busy machine.
-    pub const fn is_loaded(&self) -> bool {
+    pub const fn is_machine_busy(&self) -> bool {
         self.tick > 0
     }
 
     /// Scenario: a minority of masters goes down periodically, while other clients release the locks.
     fn draw_restarts(&mut self, random: &mut StdRng) {
-        self.bring_near(random);
+        self.use_fast_network(random);
         self.ttl_ms = self.ttl_ms.max(8000);
-        (self.extends, self.keeps) = (0.0, 0.0);
+        (self.extends, self.renews) = (0.0, 0.0);
         for master in (0..(self.masters.len() - 1) / 2).flat_map(|master| [master; 3]) {
-            let (at, lasting) = (random.random_range(0..self.end), log_uniform(random, 500, 5000) * MS);
-            self.faults.push((at, Fault::Kill { master, lasting, forgets: false }));
+            let (at, duration) = (random.random_range(0..self.end), log_uniform(random, 500, 5000) * MS);
+            self.faults.push((at, Fault::Kill { master, duration, loses_data: false }));
         }
         // With higher latency, the backfill of a recovered master is more likely to race with the release.
-        if self.seed >= FRESH && random.random_bool(0.5) {
+        if self.seed >= FIRST_SMALL_SEED && random.random_bool(0.5) {
             self.delays.iter_mut().flatten().for_each(|delay| *delay = random.random_range(5 * MS..=12 * MS));
             (self.jitter, self.socket_timeout) = (0, SECOND);
         }
     }
 
     /// Makes the network reliable and low-latency, with enough time for every operation.
-    fn bring_near(&mut self, random: &mut StdRng) {
+    fn use_fast_network(&mut self, random: &mut StdRng) {
         self.delays.iter_mut().flatten().for_each(|delay| *delay = random.random_range(MS / 20..=MS));
         (self.jitter, self.late_per_mille) = (random.random_range(0..=1), 0);
-        (self.piece, self.room) = (usize::MAX, 1 << 16);
+        (self.max_fragment_bytes, self.send_buffer_bytes) = (usize::MAX, 1 << 16);
         self.ttl_ms = self.ttl_ms.max(log_uniform(random, 500, 4000));
         self.end = (8 * self.ttl_ms * MS).clamp(2 * SECOND, 10 * SECOND);
         self.socket_timeout = log_uniform(random, 200, 1000) * MS;
-        self.rest = 20 * MS;
+        self.min_think_time = 20 * MS;
         self.faults.clear();
     }
 
@@ -459,11 +466,11 @@ impl Plan {
     fn draw_timeout(&mut self, random: &mut StdRng) {
         if random.random_bool(0.4) {
             self.ttl_ms = self.ttl_ms.max(log_uniform(random, 30, 6000));
-            self.tries = u64::MAX;
+            self.attempts = u64::MAX;
             self.retry_delay = log_uniform(random, 5, 2000) * MS;
             self.timeout = Some(log_uniform(random, self.ttl_ms / 2, 6 * self.ttl_ms + 2000) * MS);
             // Callers need time to oversleep, but a turn for each byte would take too long.
-            self.piece = self.piece.max(8);
+            self.max_fragment_bytes = self.max_fragment_bytes.max(8);
             if random.random_bool(0.25) {
                 (self.lost_pushes, self.ttl_ms) = (1.0, self.ttl_ms.max(5000));
                 self.timeout = Some(2 * self.ttl_ms * MS);
@@ -474,7 +481,7 @@ impl Plan {
     fn draw_faults(&mut self, random: &mut StdRng) {
         for _ in 0..random.random_range(0..=12) {
             let at = random.random_range(0..self.end);
-            let fault = self.fault(random);
+            let fault = self.draw_fault(random);
             self.faults.push((at, fault));
         }
         for _ in 0..8 {
@@ -484,32 +491,32 @@ impl Plan {
     }
 
     /// Makes all masters unresponsive simultaneously, for longer than any caller waits. The run continues afterward.
-    fn silence(&mut self, random: &mut StdRng) {
-        let (at, lasting) = (random.random_range(0..self.end / 2), log_uniform(random, 500, 4000) * MS);
-        self.faults.extend((0..self.masters.len()).map(|master| (at, Fault::Freeze { master, lasting })));
-        self.end = self.end.max(at + lasting + 4 * SECOND);
+    fn freeze_all_masters(&mut self, random: &mut StdRng) {
+        let (at, duration) = (random.random_range(0..self.end / 2), log_uniform(random, 500, 4000) * MS);
+        self.faults.extend((0..self.masters.len()).map(|master| (at, Fault::Freeze { master, duration })));
+        self.end = self.end.max(at + duration + 4 * SECOND);
         self.operations *= 3;
     }
 
-    fn fault(&self, random: &mut StdRng) -> Fault {
+    fn draw_fault(&self, random: &mut StdRng) -> Fault {
         let (client, master) = (random.random_range(0..self.clients.len()), random.random_range(0..self.masters.len()));
-        let lasting = log_uniform(random, 1, 2000) * MS;
-        let forgets = false;
+        let duration = log_uniform(random, 1, 2000) * MS;
+        let loses_data = false;
         match random.random_range(0..19) {
-            0..=3 => Fault::Freeze { master, lasting },
-            4..=5 => Fault::Kill { master, lasting, forgets },
-            6 => Fault::PowerCut { master, lasting, forgets },
+            0..=3 => Fault::Freeze { master, duration },
+            4..=5 => Fault::Kill { master, duration, loses_data },
+            6 => Fault::PowerCut { master, duration, loses_data },
             7..=8 => Fault::Reset { client, master },
             9 => Fault::HalfOpen { client, master },
-            10..=13 => Fault::Stall { client, master, lasting, reset: random.random_bool(0.4) },
-            14..=16 => Fault::Pause { client, lasting: lasting.min(3 * self.ttl_ms * MS) },
+            10..=13 => Fault::Stall { client, master, duration, reset: random.random_bool(0.4) },
+            14..=16 => Fault::Pause { client, duration: duration.min(3 * self.ttl_ms * MS) },
             17 => Fault::FlushScripts { master },
-            _ => Fault::OutOfMemory { master, lasting },
+            _ => Fault::OutOfMemory { master, duration },
         }
     }
 
     /// Violates one assumption repeatedly, with no other faults.
-    fn break_it(&mut self, random: &mut StdRng) {
+    fn violate_assumption(&mut self, random: &mut StdRng) {
         self.ttl_ms = self.ttl_ms.max(500);
         self.end = 10 * SECOND;
         let ttl = self.ttl_ms * MS;
@@ -517,41 +524,47 @@ impl Plan {
             let master = random.random_range(0..self.masters.len());
             let at = random.random_range(0..self.end);
             let client = random.random_range(0..self.clients.len());
-            self.faults.extend(match self.broken {
-                Some(Broken::Forgets | Broken::ForgetsGuarded) => {
-                    Some((at, Fault::Kill { master, lasting: 5 * MS, forgets: true }))
+            self.faults.extend(match self.violated_assumption {
+                Some(ViolatedAssumption::DataLoss | ViolatedAssumption::DataLossWithRestartGuard) => {
+                    Some((at, Fault::Kill { master, duration: 5 * MS, loses_data: true }))
                 }
-                Some(Broken::ForgetsLong) => Some((at, Fault::Kill { master, lasting: ttl + ttl / 50, forgets: true })),
-                Some(Broken::ClockJumps) => Some((at, Fault::ClockJump { master, by: 3600 * SECOND.cast_signed() })),
-                Some(Broken::ActsBlindly) => Some((at, Fault::Pause { client, lasting: ttl + ttl / 2 })),
+                Some(ViolatedAssumption::DataLossWithDelayedRestart) => {
+                    Some((at, Fault::Kill { master, duration: ttl + ttl / 50, loses_data: true }))
+                }
+                Some(ViolatedAssumption::ClockJumps) => {
+                    Some((at, Fault::ClockJump { master, by: 3600 * SECOND.cast_signed() }))
+                }
+                Some(ViolatedAssumption::PauseAfterCheck) => {
+                    Some((at, Fault::Pause { client, duration: ttl + ttl / 2 }))
+                }
                 _ => None,
             });
         }
-        if self.broken == Some(Broken::ClockCrawls) {
+        if self.violated_assumption == Some(ViolatedAssumption::SlowClock) {
             self.clients.iter_mut().step_by(2).for_each(|client| client.ppm = -50_000);
         }
     }
 }
 
 /// The names of this many locks.
-pub fn resources(count: usize) -> Vec<Vec<u8>> {
+pub fn resource_names(count: usize) -> Vec<Vec<u8>> {
     (0..count).map(|name| format!("lock-{name}").into_bytes()).collect()
 }
 
-fn kind(random: &mut StdRng) -> Kind {
+fn draw_kind(random: &mut StdRng) -> Kind {
     *Kind::ALL.choose(random).unwrap()
 }
 
 /// The extremes are as likely as everything between them.
-fn ppm(random: &mut StdRng) -> i64 {
+fn draw_clock_rate(random: &mut StdRng) -> i64 {
     let any = random.random_range(-RATE_BOUND_PPM..=RATE_BOUND_PPM);
     *[-RATE_BOUND_PPM, RATE_BOUND_PPM, any, any].choose(random).unwrap()
 }
 
-fn client(random: &mut StdRng) -> ClientPlan {
+fn draw_client(random: &mut StdRng) -> ClientPlan {
     let sharing = *[Sharing::Loop, Sharing::Own, Sharing::Pool].choose(random).unwrap();
     ClientPlan {
-        ppm: ppm(random),
+        ppm: draw_clock_rate(random),
         zero: random.random_range(0..1000 * SECOND),
         sharing,
         workers: if sharing == Sharing::Pool {

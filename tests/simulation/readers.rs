@@ -3,10 +3,10 @@
 use redlock::engine::request::Role;
 use redlock::wire::shared::{MARKER, SCRIPT};
 
-use super::master::{Did, Master, OOM, number};
-use super::oracle::{Op, Rule};
-use super::plan::LATEST_PUSH;
-use super::resp::{Protocol, Request, bulk, integer};
+use super::master::{CommandEffect, Master, OOM, number};
+use super::oracle::{Op, Violation};
+use super::plan::MAX_PUSH_DELAY;
+use super::resp::{Command, Protocol, bulk, integer};
 use super::time::MS;
 use super::world::World;
 
@@ -15,7 +15,7 @@ const OWN_DEADLINE: (&str, &str) = ("math.max(last, deadline)", "deadline");
 const ANY_READER_FREES: (&str, &str) = ("if last > now then", "if not is_leaving then");
 
 /// One call of the script.
-pub struct Call<'a> {
+pub struct ReadLockCall<'a> {
     text: &'a [u8],
     pub lock: &'a [u8],
     pub gate: Option<&'a [u8]>,
@@ -25,9 +25,9 @@ pub struct Call<'a> {
     waited_ms: u64,
 }
 
-impl<'a> Call<'a> {
+impl<'a> ReadLockCall<'a> {
     /// Recognizes a call by a prefix of the script.
-    pub fn of(request: &'a Request) -> Option<Self> {
+    pub fn of(request: &'a Command) -> Option<Self> {
         let [_, text, _, lock, _, gate @ .., action, key, ttl_ms, waited_ms] = &request[..] else { return None };
         let gate = gate.first().map(Vec::as_slice);
         let call = || Self { text, lock, gate, action, key, ttl_ms: number(ttl_ms), waited_ms: number(waited_ms) };
@@ -41,47 +41,50 @@ impl<'a> Call<'a> {
 
 impl Master {
     /// Runs the script.
-    pub fn share(&mut self, call: &Call<'_>, protocol: Protocol) -> (Vec<u8>, Did) {
+    pub fn run_read_lock_script(&mut self, call: &ReadLockCall<'_>, protocol: Protocol) -> (Vec<u8>, CommandEffect) {
         let is_known = call.text == SCRIPT.as_bytes() || call.has(OWN_DEADLINE) || call.has(ANY_READER_FREES);
         assert!(is_known, "unknown script");
         let (gate, ttl_ms) = (call.gate.unwrap_or_default(), call.ttl_ms);
         let closed = self.value(gate).map(|value| value.split_at(value.iter().position(|&byte| byte == b':').unwrap()));
-        let is_gated = closed.is_some_and(|(age, _)| number(age) >= call.waited_ms + self.left(gate).unwrap_or(0));
+        let is_gated = closed.is_some_and(|(age, _)| number(age) >= call.waited_ms + self.ttl_ms(gate).unwrap_or(0));
         let is_own_gate = closed.is_some_and(|(_, writer)| &writer[1..] == call.key);
         let writer = self.value(call.lock).filter(|&value| value != MARKER).map(<[u8]>::to_vec);
         let (resource, key, is_reader) = (call.lock.to_vec(), call.key.to_vec(), self.has(call.lock, call.key));
         let found = writer.clone().or_else(|| is_reader.then(|| key.clone()));
         let text = found.as_deref().map_or_else(|| protocol.nil(), bulk);
         match call.action {
-            b"close" | b"join" if self.out_of_memory => (OOM.to_vec(), Did::Refused),
-            b"close" if is_gated && !is_own_gate => (protocol.nil(), Did::Other),
+            b"close" | b"join" if self.is_out_of_memory => (OOM.to_vec(), CommandEffect::Refused),
+            b"close" if is_gated && !is_own_gate => (protocol.nil(), CommandEffect::Other),
             b"close" => {
                 self.store(gate, &[format!("{}:", call.waited_ms + ttl_ms).as_bytes(), call.key].concat(), ttl_ms);
-                (b"+OK\r\n".to_vec(), Did::Other)
+                (b"+OK\r\n".to_vec(), CommandEffect::Other)
             }
-            b"open" => (integer((is_own_gate && self.delete_key(gate)).into()), Did::Other),
-            b"read" => (text, Did::Got { resource, value: found }),
+            b"open" => (integer((is_own_gate && self.delete_key(gate)).into()), CommandEffect::Other),
+            b"read" => (text, CommandEffect::Get { resource, value: found }),
             b"join" if writer.is_some() || is_gated && !is_reader => {
-                (protocol.nil(), Did::Set { resource, key, granted: false, ttl_ms })
+                (protocol.nil(), CommandEffect::Set { resource, key, granted: false, ttl_ms })
             }
-            b"join" => (b"+OK\r\n".to_vec(), Did::Set { resource, key, granted: true, ttl_ms: self.put_reader(call) }),
+            b"join" => (
+                b"+OK\r\n".to_vec(),
+                CommandEffect::Set { resource, key, granted: true, ttl_ms: self.put_reader(call) },
+            ),
             b"renew" => {
                 let ttl_ms = if is_reader { self.put_reader(call) } else { ttl_ms };
-                (text, Did::Extended { resource, key, found, ttl_ms })
+                (text, CommandEffect::Extended { resource, key, found, ttl_ms })
             }
             b"leave" => {
                 if writer.is_none() {
                     self.put_reader(call);
                 }
-                (integer(is_reader.into()), Did::Released { resource, key, gone: is_reader })
+                (integer(is_reader.into()), CommandEffect::Released { resource, key, gone: is_reader })
             }
             action => panic!("unknown action {}", action.escape_ascii()),
         }
     }
 
     /// Adds, renews or removes a reader, and lets the marker expire with the last one. Returns the reader's TTL.
-    fn put_reader(&mut self, call: &Call<'_>) -> u64 {
-        let (now, before, is_leaving) = (self.now_ms(), self.left(call.lock), call.action == b"leave");
+    fn put_reader(&mut self, call: &ReadLockCall<'_>) -> u64 {
+        let (now, before, is_leaving) = (self.now_ms(), self.ttl_ms(call.lock), call.action == b"leave");
         let readers = self.readers.entry(call.lock.to_vec()).or_default();
         readers.retain(|_, deadline| before.is_some() && *deadline > now);
         let own = readers.remove(call.key).map_or(0, |deadline| deadline - now).max(call.ttl_ms);
@@ -102,24 +105,25 @@ impl Master {
 impl World {
     /// Checks that a reader whose first attempt succeeded did not bypass a waiting writer.
     pub fn check_gate(&mut self, op: usize) {
-        let reader = &self.oracle.ops[op];
-        let is_undisturbed = self.is_quick(reader.ttl_ms) && self.lateness() == 0 && self.plan.blocks == 0.0;
+        let reader = &self.history.ops[op];
+        let is_undisturbed =
+            self.is_ideal(reader.ttl_ms) && self.max_driver_delay() == 0 && self.plan.blocked_extensions == 0.0;
         if reader.role != Some(Role::Reader) || reader.keys.len() > 1 || !is_undisturbed {
             return;
         }
         // A writer needs some time to close the gate. While others wait, the gate may be theirs.
         let to_close =
-            24 * self.plan.longest_delay() + LATEST_PUSH + 1600 * MS * u64::from(!self.plan.always_notifies());
+            24 * self.plan.longest_delay() + MAX_PUSH_DELAY + 1600 * MS * u64::from(!self.plan.always_notifies());
         let since = reader.began.saturating_sub(to_close + 500 * MS);
-        let rivals = || self.oracle.ops.iter().filter(|other| other.overlaps(&reader.wanted));
+        let rivals = || self.history.ops.iter().filter(|other| other.overlaps(&reader.wanted));
         let is_alone = |writer: &Op| {
             let has_waited = |other: &&Op| other.wait.end > since && other.wait.end > other.wait.start + to_close / 10;
             let may_be_ahead = |other: &&Op| other.role != Some(Role::Reader) || other.began < since;
             rivals().filter(has_waited).filter(may_be_ahead).all(|other| std::ptr::eq(other, writer))
         };
-        let waits = |writer: &&Op| writer.is_waiting && writer.began < since && !self.is_at_its_end(writer);
+        let waits = |writer: &&Op| writer.is_waiting && writer.began < since && !self.may_be_outside_queue(writer);
         if rivals().filter(waits).any(|writer| writer.role == Some(Role::Writer) && is_alone(writer)) {
-            self.violation(Rule::WriterStarves, &format!("op {op} bypassed a waiting writer"));
+            self.violation(Violation::WriterStarves, &format!("op {op} bypassed a waiting writer"));
         }
     }
 }

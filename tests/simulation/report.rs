@@ -2,9 +2,9 @@
 
 use std::fmt::{Debug, Write};
 
-use super::Bug;
-use super::oracle::Rule;
-use super::plan::{Broken, Plan};
+use super::Mutant;
+use super::oracle::Violation;
+use super::plan::{Plan, ViolatedAssumption};
 use super::runner::{self, Run, Seeds};
 
 /// Shows one seed, event by event.
@@ -13,27 +13,33 @@ use super::runner::{self, Run, Seeds};
 ///
 /// If the seed fails.
 pub fn replay(seed: u64) {
-    let (bug, broken) = (bug_from_environment(), broken_from_environment());
-    println!("{:#?}", Plan::new(seed, broken));
-    let outcome = runner::one(seed, bug, broken, true);
+    let (mutant, violated_assumption) = (mutant_from_environment(), assumption_from_environment());
+    println!("{:#?}", Plan::new(seed, violated_assumption));
+    let outcome = runner::one(seed, mutant, violated_assumption, true);
     outcome.trace.iter().for_each(|line| println!("{line}"));
-    println!("hash {:016x}, {} events, {} acquisitions", outcome.hash, outcome.events, outcome.grants);
+    println!("hash {:016x}, {} events, {} acquisitions", outcome.hash, outcome.events, outcome.acquisitions);
     assert!(outcome.violations.is_empty(), "SEED={seed}: {:#?}", outcome.violations);
 }
 
 /// Every assumption that can be violated, with its label in the table.
-const BROKEN: [(Option<Broken>, &str); 7] = [
+const ASSUMPTIONS: [(Option<ViolatedAssumption>, &str); 7] = [
     (None, "None: crashed masters keep their data, and clock drift is under 1%"),
-    (Some(Broken::Forgets), "A crashed master restarts immediately without its data"),
-    (Some(Broken::ForgetsLong), "The same, but the restart is delayed by the longest TTL (mitigation)"),
-    (Some(Broken::ForgetsGuarded), "An immediate restart, but clients use `restart_guard` (mitigation)"),
-    (Some(Broken::ClockJumps), "A master's clock jumps forward by an hour"),
-    (Some(Broken::ClockCrawls), "A client's clock runs 5% slow"),
-    (Some(Broken::ActsBlindly), "A holder is paused between checking its validity and acting"),
+    (Some(ViolatedAssumption::DataLoss), "A crashed master restarts immediately without its data"),
+    (
+        Some(ViolatedAssumption::DataLossWithDelayedRestart),
+        "The same, but the restart is delayed by the longest TTL (mitigation)",
+    ),
+    (
+        Some(ViolatedAssumption::DataLossWithRestartGuard),
+        "An immediate restart, but clients use `restart_guard` (mitigation)",
+    ),
+    (Some(ViolatedAssumption::ClockJumps), "A master's clock jumps forward by an hour"),
+    (Some(ViolatedAssumption::SlowClock), "A client's clock runs 5% slow"),
+    (Some(ViolatedAssumption::PauseAfterCheck), "A holder is paused between checking its validity and acting"),
 ];
 
-fn broken_from_environment() -> Option<Broken> {
-    let assumptions: Vec<_> = BROKEN.iter().filter_map(|(broken, _)| *broken).collect();
+fn assumption_from_environment() -> Option<ViolatedAssumption> {
+    let assumptions: Vec<_> = ASSUMPTIONS.iter().filter_map(|(violated_assumption, _)| *violated_assumption).collect();
     choice_from_environment("BROKEN", &assumptions)
 }
 
@@ -45,20 +51,23 @@ fn choice_from_environment<T: Copy + Debug>(variable: &str, choices: &[T]) -> Op
 }
 
 #[cfg(not(feature = "mutants"))]
-fn bug_from_environment() -> Option<Bug> {
+fn mutant_from_environment() -> Option<Mutant> {
     choice_from_environment("BUG", &[])
 }
 
 /// How often two clients held the same lock, for each broken assumption.
-pub fn broken(seeds: Seeds) -> Vec<(Option<Broken>, Run)> {
-    BROKEN.iter().map(|&(broken, _)| (broken, runner::run(seeds, None, broken))).collect()
+pub fn violated_assumption(seeds: Seeds) -> Vec<(Option<ViolatedAssumption>, Run)> {
+    ASSUMPTIONS
+        .iter()
+        .map(|&(violated_assumption, _)| (violated_assumption, runner::run(seeds, None, violated_assumption)))
+        .collect()
 }
 
-pub fn broken_table(rows: &[(Option<Broken>, Run)]) -> String {
+pub fn assumption_table(rows: &[(Option<ViolatedAssumption>, Run)]) -> String {
     let mut table =
         "| Violation | Seeds | With two holders | With tokens out of order |\n|---|---|---|---|\n".to_owned();
-    for ((_, name), (_, run)) in BROKEN.iter().zip(rows) {
-        let (two, tokens) = (run.two_holders(), run.count(Rule::TokenOrder));
+    for ((_, name), (_, run)) in ASSUMPTIONS.iter().zip(rows) {
+        let (two, tokens) = (run.two_holders(), run.count(Violation::TokenOrder));
         writeln!(table, "| {name} | {} | {two} | {tokens} |", run.seeds).unwrap();
     }
     into_docs("broken", &table);
@@ -67,15 +76,15 @@ pub fn broken_table(rows: &[(Option<Broken>, Run)]) -> String {
 
 #[cfg(feature = "mutants")]
 mod mutants {
-    use super::{Bug, Rule, Run, Seeds, Write, into_docs, runner};
+    use super::{Mutant, Run, Seeds, Violation, Write, into_docs, runner};
 
-    pub fn bug_from_environment() -> Option<Bug> {
-        super::choice_from_environment("BUG", Bug::ALL)
+    pub fn mutant_from_environment() -> Option<Mutant> {
+        super::choice_from_environment("BUG", Mutant::ALL)
     }
 
     /// The results of the seeds with a mutant.
     pub struct Row {
-        pub bug: Bug,
+        pub mutant: Mutant,
         pub with: Run,
     }
 
@@ -87,33 +96,34 @@ mod mutants {
 
     /// Runs the same seeds with every mutant.
     pub fn mutants(seeds: Seeds) -> Vec<Row> {
-        let run_mutant = |&bug: &Bug| {
-            let with = runner::run(seeds, Some(bug), None);
-            println!("{bug:?}: {with}, first SEED={:?}", with.failures.keys().next());
-            Row { bug, with }
+        let run_mutant = |&mutant: &Mutant| {
+            let with = runner::run(seeds, Some(mutant), None);
+            println!("{mutant:?}: {with}, first SEED={:?}", with.failures.keys().next());
+            Row { mutant, with }
         };
-        let only = bug_from_environment();
-        Bug::ALL.iter().filter(|bug| only.is_none_or(|only| only == **bug)).map(run_mutant).collect()
+        let only = mutant_from_environment();
+        Mutant::ALL.iter().filter(|mutant| only.is_none_or(|only| only == **mutant)).map(run_mutant).collect()
     }
 
     pub fn mutant_table(rows: &[Row]) -> String {
         let mut table = "| Mutant | Seeds | Found in | Two holders | Found by |\n|---|---|---|---|---|\n".to_owned();
         for row in rows {
             let (seeds, two) = (row.with.seeds, row.with.two_holders());
-            writeln!(table, "| {:?} | {seeds} | {} | {two} | {} |", row.bug, row.found(), rules(&row.with)).unwrap();
+            writeln!(table, "| {:?} | {seeds} | {} | {two} | {} |", row.mutant, row.found(), rules(&row.with)).unwrap();
         }
         into_docs("mutants", &table);
         table
     }
 
     fn rules(run: &Run) -> String {
-        let counted = Rule::ALL.iter().map(|&rule| (rule, run.count(rule))).filter(|&(_, count)| count > 0);
-        counted.map(|(rule, count)| format!("{rule:?} {count}")).collect::<Vec<_>>().join(", ")
+        let counted =
+            Violation::ALL.iter().map(|&violation| (violation, run.count(violation))).filter(|&(_, count)| count > 0);
+        counted.map(|(violation, count)| format!("{violation:?} {count}")).collect::<Vec<_>>().join(", ")
     }
 }
 
 #[cfg(feature = "mutants")]
-pub use mutants::{bug_from_environment, mutant_table, mutants};
+pub use mutants::{mutant_from_environment, mutant_table, mutants};
 
 /// Writes `table` into the documentation, between its markers, if `WRITE_DOCS` is set.
 fn into_docs(name: &str, table: &str) {

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 
 /// A command's name and arguments.
-pub type Request = Vec<Vec<u8>>;
+pub type Command = Vec<Vec<u8>>;
 
 /// Collects the bytes of one connection until they are complete requests.
 #[derive(Debug, Default)]
-pub struct Requests {
+pub struct CommandParser {
     bytes: Vec<u8>,
     /// The text of each script that the connection has carried, by its hash.
     scripts: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-impl Requests {
+impl CommandParser {
     pub fn push(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }
@@ -23,11 +23,11 @@ impl Requests {
     /// # Panics
     ///
     /// Panics if the engine wrote a malformed request, or the hash of a script never sent on this connection.
-    pub fn next(&mut self) -> Option<Request> {
+    pub fn next(&mut self) -> Option<Command> {
         let mut rest = self.bytes.as_slice();
         let count = header(&mut rest, b'*')?;
         let words = (0..count).map(|_| word(&mut rest)).collect::<Option<Vec<&[u8]>>>()?;
-        let mut words: Request = words.into_iter().map(<[u8]>::to_vec).collect();
+        let mut words: Command = words.into_iter().map(<[u8]>::to_vec).collect();
         let used = self.bytes.len() - rest.len();
         self.bytes.drain(..used);
         if words[0] == b"EVALSHA" {

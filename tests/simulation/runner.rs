@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use redlock::clock::{BootClock, Clock};
 
-use super::Bug;
-use super::oracle::Rule;
-use super::plan::{Broken, Plan};
+use super::Mutant;
+use super::oracle::Violation;
+use super::plan::{Plan, ViolatedAssumption};
 use super::time::{MS, Nanos};
 use super::world::{Outcome, World};
 
@@ -21,14 +21,14 @@ pub struct Seeds {
     count: u64,
     /// The stride between seeds.
     step: u64,
-    lasting: Option<Duration>,
+    duration: Option<Duration>,
     /// Stop after this many failures.
     enough: usize,
 }
 
 impl Seeds {
     pub const fn range(first: u64, count: u64) -> Self {
-        Self { first, count, step: 1, lasting: None, enough: usize::MAX }
+        Self { first, count, step: 1, duration: None, enough: usize::MAX }
     }
 
     /// The same seeds, but only until `enough` have failed.
@@ -40,13 +40,13 @@ impl Seeds {
     /// Selects `SEEDS` seeds, as many as fit into `SECONDS`, or `count`, starting at `FIRST_SEED`. `STEP` is the
     /// stride: scenarios of the same kind are 20 apart. Stops after `FAILURES` failures.
     pub fn from_environment(first: u64, count: u64) -> Self {
-        let lasting = from_environment("SECONDS").map(Duration::from_secs);
-        let count = if lasting.is_some() { u64::MAX / 2 } else { count };
+        let duration = from_environment("SECONDS").map(Duration::from_secs);
+        let count = if duration.is_some() { u64::MAX / 2 } else { count };
         Self {
             first: from_environment("FIRST_SEED").unwrap_or(first),
             count: from_environment("SEEDS").unwrap_or(count),
             step: from_environment("STEP").unwrap_or(1),
-            lasting,
+            duration,
             enough: from_environment("FAILURES").map_or(100, |enough| usize::try_from(enough).unwrap()),
         }
     }
@@ -73,36 +73,36 @@ pub fn from_environment(name: &str) -> Option<u64> {
 pub struct Run {
     pub seeds: u64,
     pub events: u64,
-    pub grants: u64,
+    pub acquisitions: u64,
     pub contended: u64,
     pub tokens: u64,
-    pub tokens_at_once: u64,
+    pub first_proposal_tokens: u64,
     pub extensions: u64,
     pub losses: u64,
     pub commands: u64,
     pub waited: Nanos,
     pub took: Duration,
     /// The seeds in which a rule was violated, with the details.
-    pub failures: BTreeMap<u64, BTreeMap<Rule, String>>,
+    pub failures: BTreeMap<u64, BTreeMap<Violation, String>>,
 }
 
 impl Run {
     pub fn two_holders(&self) -> usize {
-        self.count(Rule::TwoHolders)
+        self.count(Violation::TwoHolders)
     }
 
-    /// In how many seeds `rule` was violated.
-    pub fn count(&self, rule: Rule) -> usize {
-        self.failures.values().filter(|violations| violations.contains_key(&rule)).count()
+    /// In how many seeds `violation` was violated.
+    pub fn count(&self, violation: Violation) -> usize {
+        self.failures.values().filter(|violations| violations.contains_key(&violation)).count()
     }
 
     /// How often each rule was violated, with the first few seeds.
     pub fn explain(&self) -> String {
         let mut text = format!("{} of {} seeds failed\n", self.failures.len(), self.seeds);
-        let rules: BTreeSet<Rule> = self.failures.values().flat_map(BTreeMap::keys).copied().collect();
-        for rule in rules {
-            writeln!(text, "{rule:?}: {}", self.count(rule)).unwrap();
-            let seeds = self.failures.iter().filter_map(|(seed, violations)| Some((seed, violations.get(&rule)?)));
+        let rules: BTreeSet<Violation> = self.failures.values().flat_map(BTreeMap::keys).copied().collect();
+        for violation in rules {
+            writeln!(text, "{violation:?}: {}", self.count(violation)).unwrap();
+            let seeds = self.failures.iter().filter_map(|(seed, violations)| Some((seed, violations.get(&violation)?)));
             for (seed, what) in seeds.take(5) {
                 writeln!(text, "    SEED={seed}: {what}").unwrap();
             }
@@ -113,10 +113,10 @@ impl Run {
     fn add(&mut self, seed: u64, outcome: Outcome) {
         self.seeds += 1;
         self.events += outcome.events;
-        self.grants += outcome.grants;
+        self.acquisitions += outcome.acquisitions;
         self.contended += outcome.contended;
         self.tokens += outcome.tokens;
-        self.tokens_at_once += outcome.tokens_at_once;
+        self.first_proposal_tokens += outcome.first_proposal_tokens;
         self.extensions += outcome.extensions;
         self.losses += outcome.losses;
         self.commands += outcome.commands;
@@ -129,10 +129,10 @@ impl Run {
     pub fn merge(mut self, other: Self) -> Self {
         self.seeds += other.seeds;
         self.events += other.events;
-        self.grants += other.grants;
+        self.acquisitions += other.acquisitions;
         self.contended += other.contended;
         self.tokens += other.tokens;
-        self.tokens_at_once += other.tokens_at_once;
+        self.first_proposal_tokens += other.first_proposal_tokens;
         self.extensions += other.extensions;
         self.losses += other.losses;
         self.commands += other.commands;
@@ -145,13 +145,23 @@ impl Run {
 impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self {
-            seeds, events, grants, contended, tokens, tokens_at_once, extensions, losses, commands, took, ..
+            seeds,
+            events,
+            acquisitions,
+            contended,
+            tokens,
+            first_proposal_tokens,
+            extensions,
+            losses,
+            commands,
+            took,
+            ..
         } = self;
         let rate = *seeds as f64 / took.as_secs_f64();
         write!(f, "{seeds} seeds in {:.1} s ({rate:.0} seeds/s): ", took.as_secs_f64())?;
         write!(
             f,
-            "{grants} acquisitions, {contended} of them contended, {tokens} with a token, {tokens_at_once} of those in \
+            "{acquisitions} acquisitions, {contended} of them contended, {tokens} with a token, {first_proposal_tokens} of those in \
              one round, {extensions} extensions, {losses} losses, {commands} commands, {} ms of waiting, \
              {events} events, {} seeds failed",
             self.waited / MS,
@@ -161,10 +171,15 @@ impl fmt::Display for Run {
 }
 
 /// Runs one seed.
-pub fn one(seed: u64, bug: Option<Bug>, broken: Option<Broken>, traced: bool) -> Outcome {
+pub fn one(
+    seed: u64,
+    mutant: Option<Mutant>,
+    violated_assumption: Option<ViolatedAssumption>,
+    traced: bool,
+) -> Outcome {
     #[cfg(feature = "mutants")]
-    redlock::mutants::activate(bug);
-    let world = || World::new(Plan::new(seed, broken), bug, traced).run();
+    redlock::mutants::activate(mutant);
+    let world = || World::new(Plan::new(seed, violated_assumption), mutant, traced).run();
     let outcome = catch_unwind(AssertUnwindSafe(world));
     #[cfg(feature = "mutants")]
     redlock::mutants::activate(None);
@@ -175,11 +190,11 @@ pub fn one(seed: u64, bug: Option<Bug>, broken: Option<Broken>, traced: bool) ->
 }
 
 /// Runs many seeds on all CPUs.
-pub fn run(seeds: Seeds, bug: Option<Bug>, broken: Option<Broken>) -> Run {
+pub fn run(seeds: Seeds, mutant: Option<Mutant>, violated_assumption: Option<ViolatedAssumption>) -> Run {
     let next = AtomicU64::new(seeds.first);
     let failures = AtomicUsize::new(0);
     let began = BootClock.now();
-    let is_over = || seeds.lasting.is_some_and(|lasting| BootClock.now().since(began) >= lasting);
+    let is_over = || seeds.duration.is_some_and(|duration| BootClock.now().since(began) >= duration);
     let work = || {
         let mut run = Run::default();
         loop {
@@ -188,7 +203,7 @@ pub fn run(seeds: Seeds, bug: Option<Bug>, broken: Option<Broken>) -> Run {
             if (seed - seeds.first) / seeds.step >= seeds.count || is_over() || has_enough {
                 return run;
             }
-            let outcome = one(seed, bug, broken, false);
+            let outcome = one(seed, mutant, violated_assumption, false);
             failures.fetch_add(usize::from(!outcome.violations.is_empty()), Ordering::Relaxed);
             run.add(seed, outcome);
         }

@@ -179,13 +179,14 @@ impl Scenario {
                 (0..self.clients).map(|client| faulty.acquisitions[client] as f64 / normal.acquisitions[client] as f64);
             let share = shares.fold(f64::INFINITY, f64::min);
             let (throughput, cost) = (faulty.throughput() / normal.throughput(), faulty.cost() / normal.cost());
-            for (rule, ratio, holds) in [
+            for (violation, ratio, holds) in [
                 ("share", share, share >= MIN_SHARE && !normal.acquisitions.contains(&0)),
                 ("throughput", throughput, throughput >= window.min_throughput),
                 ("cost", cost, cost <= window.max_cost),
             ] {
                 if !holds {
-                    violations.push(format!("{rule} is {ratio:.2} times normal {}: {self:?}, {faulty:?}", window.name));
+                    violations
+                        .push(format!("{violation} is {ratio:.2} times normal {}: {self:?}, {faulty:?}", window.name));
                 }
             }
         }
@@ -228,7 +229,7 @@ impl Scenario {
 
     fn set_fault(self, network: &mut Network, fault: Option<Fault>) {
         for server in &mut network.servers {
-            server.master.out_of_memory = fault == Some(Fault::OutOfMemory);
+            server.master.is_out_of_memory = fault == Some(Fault::OutOfMemory);
             server.master.denies_wake_keys = fault == Some(Fault::DeniedWakeKeys);
         }
         let victim = &mut network.servers[self.victim];

@@ -15,9 +15,9 @@ use redlock::master::health::Health;
 use redlock::wire::script::UNTRACK;
 
 use super::master::{Kind, Master, number};
-use super::resp::{Protocol, Requests, invalidate};
+use super::resp::{CommandParser, Protocol, invalidate};
 use super::time::{Clock, Nanos, SECOND, as_nanos};
-use super::wire::{Action, Actions, Host, Wire, open};
+use super::wire::{Action, Actions, Host, Socket, lock};
 
 /// A master, and the faults that affect it.
 pub struct Server {
@@ -36,8 +36,8 @@ pub struct Server {
 struct Connection {
     client: usize,
     server: usize,
-    wire: Wire,
-    requests: Requests,
+    socket: Socket,
+    requests: CommandParser,
     protocol: Protocol,
     /// Set by `CLIENT CACHING`, for the next command.
     tracks_next: bool,
@@ -105,7 +105,7 @@ impl Network {
             wall: Arc::clone(&clock),
             clock,
             random: Mutex::new(StdRng::from_rng(&mut self.random)),
-            room: usize::MAX,
+            send_buffer_bytes: usize::MAX,
             tick: 0,
             actions: Arc::clone(&self.actions),
         };
@@ -144,15 +144,15 @@ impl Network {
     fn turn(&mut self, client: usize) {
         self.clients[client].turn();
         self.timers[client] = self.clients[client].wait().deadline.map_or(Nanos::MAX, |at| as_nanos(at.since_zero()));
-        let actions = std::mem::take(&mut open(&self.actions).list);
+        let actions = std::mem::take(&mut lock(&self.actions).list);
         for action in actions {
             match action {
-                Action::Dialled { master: server, wire, .. } => {
+                Action::Connect { master: server, socket, .. } => {
                     let ((requests, tracks_next, last_arrival), protocol) = (Default::default(), Protocol::Resp2);
                     self.connections.push(Connection {
                         client,
                         server,
-                        wire,
+                        socket,
                         requests,
                         protocol,
                         tracks_next,
@@ -161,8 +161,8 @@ impl Network {
                     });
                     self.send(self.connections.len() - 1, Direction::ToClient, Vec::new());
                 }
-                Action::Wrote { conn, bytes } => self.send(conn, Direction::ToServer, bytes),
-                Action::HungUp { .. } => {}
+                Action::Write { conn, bytes } => self.send(conn, Direction::ToServer, bytes),
+                Action::Close { .. } => {}
             }
         }
     }
@@ -182,7 +182,7 @@ impl Network {
     }
 
     fn deliver(&mut self, id: usize, bytes: Vec<u8>) {
-        let mut end = open(&self.connections[id].wire);
+        let mut end = lock(&self.connections[id].socket);
         end.connected = true;
         end.inbox.extend(bytes);
         let wakers = end.wake();

@@ -22,26 +22,26 @@ const MILLION: i128 = 1_000_000;
 /// A clock with its own rate and epoch.
 #[derive(Debug)]
 pub struct Clock {
-    truth: Arc<AtomicU64>,
+    true_time: Arc<AtomicU64>,
     ppm: i64,
     zero: Nanos,
     stepped: AtomicI64,
 }
 
 impl Clock {
-    pub fn new(truth: &Arc<AtomicU64>, ppm: i64, zero: Nanos) -> Self {
-        Self { truth: Arc::clone(truth), ppm, zero, stepped: AtomicI64::new(0) }
+    pub fn new(true_time: &Arc<AtomicU64>, ppm: i64, zero: Nanos) -> Self {
+        Self { true_time: Arc::clone(true_time), ppm, zero, stepped: AtomicI64::new(0) }
     }
 
     /// The current reading, ignoring steps.
-    pub fn steady(&self) -> Nanos {
-        let truth = self.truth.load(Ordering::Relaxed);
-        self.zero + truth.checked_add_signed((truth.cast_signed() * self.ppm).div_euclid(1_000_000)).unwrap()
+    pub fn monotonic(&self) -> Nanos {
+        let true_time = self.true_time.load(Ordering::Relaxed);
+        self.zero + true_time.checked_add_signed((true_time.cast_signed() * self.ppm).div_euclid(1_000_000)).unwrap()
     }
 
     /// The current reading, including steps.
-    pub fn shown(&self) -> Nanos {
-        self.steady().saturating_add_signed(self.stepped.load(Ordering::Relaxed))
+    pub fn read(&self) -> Nanos {
+        self.monotonic().saturating_add_signed(self.stepped.load(Ordering::Relaxed))
     }
 
     /// Steps the clock forward or back.
@@ -50,14 +50,14 @@ impl Clock {
     }
 
     /// The first true time at which the clock reads `steady`, ignoring steps.
-    pub fn when_steady(&self, steady: Nanos) -> Nanos {
+    pub fn when_monotonic(&self, steady: Nanos) -> Nanos {
         let rate = MILLION + i128::from(self.ppm);
         nanos((i128::from(steady.saturating_sub(self.zero)) * MILLION + rate - 1) / rate)
     }
 
     /// The first true time at which the clock shows `reading`, unless it is stepped again.
-    pub fn when_shown(&self, reading: Nanos) -> Nanos {
-        self.when_steady(reading.saturating_add_signed(self.stepped.load(Ordering::Relaxed).saturating_neg()))
+    pub fn when_reads(&self, reading: Nanos) -> Nanos {
+        self.when_monotonic(reading.saturating_add_signed(self.stepped.load(Ordering::Relaxed).saturating_neg()))
     }
 }
 

@@ -3,14 +3,14 @@
 
 use rand::RngExt;
 
-use super::plan::{LATEST_PUSH, log_uniform};
-use super::resp::{Request, invalidate};
+use super::plan::{MAX_PUSH_DELAY, log_uniform};
+use super::resp::{Command, invalidate};
 use super::time::MS;
 use super::world::{Event, World};
 
 impl World {
     /// Registers a tracked read, so that the connection is notified of the key's next change.
-    pub fn arm_watch(&mut self, conn: usize, request: &Request) {
+    pub fn track_keys(&mut self, conn: usize, request: &Command) {
         let names = match request[0].as_slice() {
             b"GET" | b"PTTL" => &request[1..2],
             b"MGET" => &request[1..],
@@ -22,12 +22,12 @@ impl World {
     }
 
     /// Sends notifications of what has changed at a master, once. Some are late, and some are lost.
-    pub fn tell_of_changes(&mut self, master: usize) {
+    pub fn send_invalidations(&mut self, master: usize) {
         for resource in self.nodes[master].master.take_changed() {
-            self.plan_reaping(master, &resource);
+            self.schedule_expiry(master, &resource);
             for conn in self.watchers(master, &resource) {
                 self.watches.remove(&(master, resource.clone(), conn));
-                self.tell_of_change(conn, &resource);
+                self.send_invalidation(conn, &resource);
             }
         }
     }
@@ -37,13 +37,13 @@ impl World {
         self.watches.range(range).map(|&(_, _, conn)| conn).collect()
     }
 
-    fn tell_of_change(&mut self, conn: usize, resource: &[u8]) {
+    fn send_invalidation(&mut self, conn: usize, resource: &[u8]) {
         if self.random.random_bool(self.plan.lost_pushes) {
             return self.log(|| format!("conn {conn}: a push is lost"));
         }
         let push = invalidate(resource);
         if self.random.random_bool(self.plan.late_pushes) {
-            let at = self.now() + log_uniform(&mut self.random, 1, LATEST_PUSH / MS) * MS;
+            let at = self.now() + log_uniform(&mut self.random, 1, MAX_PUSH_DELAY / MS) * MS;
             self.schedule(at, Event::Push { conn, push });
         } else {
             self.push(conn, push);
@@ -51,18 +51,18 @@ impl World {
     }
 
     /// Servers expire keys late: by tens of milliseconds when idle, and by seconds when busy.
-    fn plan_reaping(&mut self, master: usize, resource: &[u8]) {
+    fn schedule_expiry(&mut self, master: usize, resource: &[u8]) {
         if let Some(expired) = self.nodes[master].master.held_until(resource) {
             let at = expired + log_uniform(&mut self.random, 1, 3000) * MS;
-            self.schedule(at, Event::Reap { master, resource: resource.to_vec() });
+            self.schedule(at, Event::ExpireKey { master, resource: resource.to_vec() });
         }
     }
 
     /// A master checks whether a key has expired.
-    pub fn reap(&mut self, master: usize, resource: &[u8]) {
+    pub fn expire_key(&mut self, master: usize, resource: &[u8]) {
         if self.nodes[master].serves(self.now()) {
-            self.nodes[master].master.reap(resource);
-            self.tell_of_changes(master);
+            self.nodes[master].master.expire_key(resource);
+            self.send_invalidations(master);
         }
     }
 }

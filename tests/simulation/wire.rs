@@ -22,11 +22,11 @@ use super::time::Clock;
 /// An engine action during a turn. `World` applies the actions afterward, in order.
 pub enum Action {
     /// Began to connect to a master.
-    Dialled { session: usize, master: usize, wire: Wire },
+    Connect { session: usize, master: usize, socket: Socket },
     /// Wrote bytes.
-    Wrote { conn: usize, bytes: Vec<u8> },
+    Write { conn: usize, bytes: Vec<u8> },
     /// Closed the connection, or gave up connecting.
-    HungUp { conn: usize },
+    Close { conn: usize },
 }
 
 /// The actions of all sessions.
@@ -36,37 +36,37 @@ pub struct Actions {
     /// The sessions with a task that was woken from outside.
     pub woken: BTreeSet<usize>,
     /// The clients with drivers that must run repairs.
-    pub awaiting: BTreeSet<usize>,
+    pub needs_repairs: BTreeSet<usize>,
     /// The clients whose idle sessions must be drained.
-    pub looking: BTreeSet<usize>,
+    pub needs_drain: BTreeSet<usize>,
     connections: usize,
 }
 
 /// One end of a connection, shared by the engine's stream and `World`.
-pub type Wire = Arc<Mutex<End>>;
+pub type Socket = Arc<Mutex<SocketState>>;
 
 /// The connection state in the client's kernel.
-pub struct End {
+pub struct SocketState {
     pub conn: usize,
     pub connected: bool,
     pub inbox: VecDeque<u8>,
     pub at_eof: bool,
     pub error: Option<io::ErrorKind>,
     /// The free space in the send buffer, in bytes.
-    pub room: usize,
+    pub send_buffer_space: usize,
     /// Whether the buffer was ever full. Decisions may then be written later, or never.
     pub was_full: bool,
     waiting: Vec<Waker>,
 }
 
-impl End {
+impl SocketState {
     /// Returns the wakers of the tasks that wait for this connection.
     pub fn wake(&mut self) -> Vec<Waker> {
         std::mem::take(&mut self.waiting)
     }
 
     /// Whether the client knows that the connection is closed.
-    pub fn is_over(&self) -> bool {
+    pub fn is_closed(&self) -> bool {
         self.at_eof || self.error.is_some()
     }
 
@@ -79,73 +79,73 @@ impl End {
 }
 
 /// Locks a mutex. While it is locked, nothing runs that could panic by itself.
-pub fn open<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap()
 }
 
 /// The stream that the engine uses.
-struct Near {
-    wire: Wire,
+struct SimStream {
+    socket: Socket,
     actions: Arc<Mutex<Actions>>,
     conn: usize,
 }
 
-impl Near {
+impl SimStream {
     fn poll_connected(&self, cx: &Context<'_>) -> Poll<io::Result<()>> {
-        let mut end = open(&self.wire);
-        match end.error {
+        let mut socket = lock(&self.socket);
+        match socket.error {
             Some(error) => Poll::Ready(Err(error.into())),
-            None if end.connected => Poll::Ready(Ok(())),
-            None => end.wait(cx),
+            None if socket.connected => Poll::Ready(Ok(())),
+            None => socket.wait(cx),
         }
     }
 
-    fn note(&self, action: Action) {
-        open(&self.actions).list.push(action);
+    fn record(&self, action: Action) {
+        lock(&self.actions).list.push(action);
     }
 }
 
-impl Drop for Near {
+impl Drop for SimStream {
     fn drop(&mut self) {
-        self.note(Action::HungUp { conn: self.conn });
+        self.record(Action::Close { conn: self.conn });
     }
 }
 
-impl ByteStream for Near {}
+impl ByteStream for SimStream {}
 
-impl AsyncRead for Near {
+impl AsyncRead for SimStream {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut end = open(&self.wire);
-        let count = end.inbox.len().min(buf.remaining());
+        let mut socket = lock(&self.socket);
+        let count = socket.inbox.len().min(buf.remaining());
         if count > 0 {
-            let (front, back) = end.inbox.as_slices();
+            let (front, back) = socket.inbox.as_slices();
             let split = count.min(front.len());
             buf.put_slice(&front[..split]);
             buf.put_slice(&back[..count - split]);
-            end.inbox.drain(..count);
+            socket.inbox.drain(..count);
             return Poll::Ready(Ok(()));
         }
-        match end.error {
+        match socket.error {
             Some(error) => Poll::Ready(Err(error.into())),
-            None if end.at_eof => Poll::Ready(Ok(())),
-            None => end.wait(cx),
+            None if socket.at_eof => Poll::Ready(Ok(())),
+            None => socket.wait(cx),
         }
     }
 }
 
-impl AsyncWrite for Near {
+impl AsyncWrite for SimStream {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let mut end = open(&self.wire);
-        if let Some(error) = end.error {
+        let mut socket = lock(&self.socket);
+        if let Some(error) = socket.error {
             return Poll::Ready(Err(error.into()));
         }
-        end.was_full |= end.room < buf.len();
-        if end.room == 0 {
-            return end.wait(cx);
+        socket.was_full |= socket.send_buffer_space < buf.len();
+        if socket.send_buffer_space == 0 {
+            return socket.wait(cx);
         }
-        let count = buf.len().min(end.room);
-        end.room -= count;
-        self.note(Action::Wrote { conn: self.conn, bytes: buf[..count].to_vec() });
+        let count = buf.len().min(socket.send_buffer_space);
+        socket.send_buffer_space -= count;
+        self.record(Action::Write { conn: self.conn, bytes: buf[..count].to_vec() });
         Poll::Ready(Ok(count))
     }
 
@@ -161,7 +161,7 @@ impl AsyncWrite for Near {
 /// Returns a waker, which gives a session a turn when one of its tasks is woken from outside.
 pub fn host_waker(session: usize, actions: &Arc<Mutex<Actions>>) -> HostWaker {
     let actions = Arc::clone(actions);
-    Arc::new(move || _ = open(&actions).woken.insert(session))
+    Arc::new(move || _ = lock(&actions).woken.insert(session))
 }
 
 /// The host of one session.
@@ -170,7 +170,7 @@ pub struct Host {
     pub clock: Arc<Clock>,
     pub wall: Arc<Clock>,
     pub random: Mutex<StdRng>,
-    pub room: usize,
+    pub send_buffer_bytes: usize,
     /// How far each reading moves the clock, in nanoseconds.
     pub tick: i64,
     pub actions: Arc<Mutex<Actions>>,
@@ -179,17 +179,17 @@ pub struct Host {
 impl EngineClock for Host {
     fn now(&self) -> Instant {
         self.clock.step(self.tick);
-        Instant::from_zero(Duration::from_nanos(self.clock.shown()))
+        Instant::from_zero(Duration::from_nanos(self.clock.read()))
     }
 }
 
 impl Effects for Host {
     fn fill_random(&self, bytes: &mut [u8]) {
-        open(&self.random).fill_bytes(bytes);
+        lock(&self.random).fill_bytes(bytes);
     }
 
     fn since_epoch(&self) -> Duration {
-        Duration::from_nanos(EPOCH + self.wall.shown())
+        Duration::from_nanos(EPOCH + self.wall.read())
     }
 
     fn host_waker(&self, _: &Handle) -> io::Result<HostWaker> {
@@ -198,25 +198,25 @@ impl Effects for Host {
 
     fn connect(&self, address: &Address, _: &Keepalive, _: &Handle) -> BoxFuture<'static, io::Result<Stream>> {
         let Address::Tcp { port, .. } = *address else { unreachable!("all masters are on TCP") };
-        let mut actions = open(&self.actions);
+        let mut actions = lock(&self.actions);
         let conn = actions.connections;
         actions.connections += 1;
-        let end = End {
+        let socket = SocketState {
             conn,
             connected: false,
             inbox: VecDeque::new(),
             at_eof: false,
             error: None,
-            room: self.room,
+            send_buffer_space: self.send_buffer_bytes,
             was_full: false,
             waiting: Vec::new(),
         };
-        let wire = Arc::new(Mutex::new(end));
-        actions.list.push(Action::Dialled { session: self.session, master: port.into(), wire: Arc::clone(&wire) });
-        let near = Near { wire, actions: Arc::clone(&self.actions), conn };
+        let socket = Arc::new(Mutex::new(socket));
+        actions.list.push(Action::Connect { session: self.session, master: port.into(), socket: Arc::clone(&socket) });
+        let stream = SimStream { socket, actions: Arc::clone(&self.actions), conn };
         async move {
-            std::future::poll_fn(|cx| near.poll_connected(cx)).await?;
-            Ok(Box::new(near) as Stream)
+            std::future::poll_fn(|cx| stream.poll_connected(cx)).await?;
+            Ok(Box::new(stream) as Stream)
         }
         .boxed()
     }

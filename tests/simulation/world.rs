@@ -15,16 +15,16 @@ use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::{EventLog, Health};
 use redlock::master::quarantine::Guards;
 
-use super::extending::Extension;
+use super::extending::PendingExtension;
 use super::leases::Leases;
 use super::master::Master;
-use super::network::{Conn, Item};
-use super::oracle::{Oracle, Rule};
-use super::plan::{Broken, ClientPlan, Fault, Plan, Sharing};
+use super::network::{Conn, Packet};
+use super::oracle::{History, Violation};
+use super::plan::{ClientPlan, Fault, Plan, Sharing, ViolatedAssumption};
 use super::time::{Clock, FOREVER, MS, Nanos, SECOND};
-use super::wire::{Actions, Host, open};
+use super::wire::{Actions, Host, lock};
 use super::worker::Worker;
-use super::{Bug, steps_wall_clock};
+use super::{Mutant, steps_wall_clock};
 
 /// The maximum time for which the host waits before reading the clock again.
 const MAX_WAIT: Nanos = SECOND;
@@ -33,9 +33,9 @@ const MAX_WAIT: Nanos = SECOND;
 #[derive(Debug, Hash)]
 pub enum Event {
     /// Something arrives at a master.
-    Up { conn: usize, item: Item },
+    ToMaster { conn: usize, packet: Packet },
     /// Something arrives at a client.
-    Down { conn: usize, item: Item },
+    ToClient { conn: usize, packet: Packet },
     /// The next deadline of a session, on its own clock.
     Timer { session: usize, deadline: Nanos },
     /// A worker takes its next step.
@@ -49,39 +49,39 @@ pub enum Event {
     /// A master that was frozen, down or loading may have recovered.
     Recover { master: usize },
     /// A stall ends with resets.
-    Break { client: usize, master: usize },
+    ResetConnections { client: usize, master: usize },
     /// A paused client continues.
     Resume { client: usize },
     /// The protocol library mutant stops waiting for a command's reply.
-    Forget { conn: usize, command: u64 },
+    DiscardCommand { conn: usize, command: u64 },
     /// By now, a completed operation must have left no key on reachable masters.
-    LookForKey { key: Vec<u8> },
+    CheckKeyGone { key: Vec<u8> },
     /// By now, a key must have expired.
-    Outlived { master: usize, resource: Vec<u8>, key: Vec<u8> },
+    CheckKeyExpired { master: usize, resource: Vec<u8>, key: Vec<u8> },
     /// A notification that was delayed.
     Push { conn: usize, push: Vec<u8> },
     /// A master checks whether a key has expired.
-    Reap { master: usize, resource: Vec<u8> },
+    ExpireKey { master: usize, resource: Vec<u8> },
     /// A holder extends its lock.
     Extend { worker: usize, op: usize },
     /// The driver of a client continues.
-    Drive { client: usize },
+    RunDriver { client: usize },
     /// By now, a release must have reached every master that has been reachable for a while.
-    LookForRelease { key: Vec<u8> },
+    CheckReleaseResent { key: Vec<u8> },
     /// By now, a lock must be on every master that has been reachable for a while.
-    LookForLock { op: usize, lacking: Vec<usize> },
+    CheckBackfill { op: usize, lacking: Vec<usize> },
     /// By now, the clients that waited for this lock must have left the queue.
-    LookForPlaces { op: usize },
+    CheckQueueEmpty { op: usize },
     /// A lease's `min_hold` is about to elapse.
-    MinHoldEnds { op: usize },
+    CheckMinHold { op: usize },
     /// A lease has reached `max_hold`.
-    HoldEnds { op: usize },
+    CheckMaxHold { op: usize },
     /// By now, the key must be gone from all reachable masters.
-    HoldEnded { op: usize, late_before: Nanos },
+    CheckMaxHoldReleased { op: usize, driver_delay_before: Nanos },
     /// A holder is notified if its lock has expired.
-    Tell { worker: usize, op: usize },
+    CheckExpiry { worker: usize, op: usize },
     /// The wait of a session ends before its deadline, and the clock is checked again.
-    Look { session: usize },
+    Wake { session: usize },
 }
 
 /// A master, and when it runs.
@@ -115,38 +115,38 @@ pub struct Client {
     /// The wall clock. Correct at the start of the run, and stepped later.
     pub wall: Arc<Clock>,
     pub healths: Vec<(Arc<Endpoint>, Arc<Health>)>,
-    pub crowds: Arc<ContentionTracker>,
+    pub contention: Arc<ContentionTracker>,
     /// The repair queue of its sessions, except for the session of an event loop.
     pub repair_queue: Arc<RepairQueue>,
     pub idle: Vec<usize>,
     pub paused_until: Nanos,
-    pub paused_in_all: Nanos,
+    pub total_paused: Nanos,
     pub paused_at: Nanos,
     /// When its machine wakes up from the last suspension.
-    pub asleep_until: Nanos,
+    pub suspended_until: Nanos,
 }
 
 /// A session, and how it is driven.
 pub struct Slot {
     pub session: Session,
     pub client: usize,
-    pub attended: bool,
+    pub is_driven: bool,
     /// Whether the session runs on the client's driver.
     pub is_in_driver: bool,
-    pub armed: Option<Nanos>,
+    pub timer: Option<Nanos>,
     pub turns: u64,
 }
 
 /// The outcome of one run.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    pub violations: BTreeMap<Rule, String>,
+    pub violations: BTreeMap<Violation, String>,
     pub hash: u64,
     pub events: u64,
-    pub grants: u64,
+    pub acquisitions: u64,
     pub contended: u64,
     pub tokens: u64,
-    pub tokens_at_once: u64,
+    pub first_proposal_tokens: u64,
     pub extensions: u64,
     pub losses: u64,
     pub commands: u64,
@@ -156,7 +156,7 @@ pub struct Outcome {
 
 pub struct World {
     pub plan: Plan,
-    pub bug: Option<Bug>,
+    pub mutant: Option<Mutant>,
     pub random: StdRng,
     pub nodes: Vec<Node>,
     pub clients: Vec<Client>,
@@ -168,15 +168,15 @@ pub struct World {
     /// The connections to notify of a key's next change, as `(master, key, connection)`.
     pub watches: BTreeSet<(usize, Vec<u8>, usize)>,
     /// The extensions in progress.
-    pub extensions: Vec<Extension>,
+    pub extensions: Vec<PendingExtension>,
     pub leases: Leases,
     /// When the partition heals, by client and master.
     pub blocked: Vec<Vec<Nanos>>,
     /// When the last fault between a client and a master clears.
-    pub trouble: Vec<Vec<Nanos>>,
+    pub faulty_until: Vec<Vec<Nanos>>,
     pub actions: Arc<Mutex<Actions>>,
-    pub oracle: Oracle,
-    truth: Arc<AtomicU64>,
+    pub history: History,
+    true_time: Arc<AtomicU64>,
     queue: BTreeMap<(Nanos, u64), Event>,
     scheduled: u64,
     events: u64,
@@ -192,18 +192,18 @@ struct Background {
 
 impl redlock::engine::repair_queue::Background for Background {
     fn run_repairs(&self) -> bool {
-        open(&self.actions).awaiting.insert(self.client);
+        lock(&self.actions).needs_repairs.insert(self.client);
         true
     }
 
     fn poll_idle_sessions(&self) {
-        open(&self.actions).looking.insert(self.client);
+        lock(&self.actions).needs_drain.insert(self.client);
     }
 }
 
 impl World {
-    pub fn new(plan: Plan, bug: Option<Bug>, traced: bool) -> Self {
-        let truth = Arc::new(AtomicU64::new(0));
+    pub fn new(plan: Plan, mutant: Option<Mutant>, traced: bool) -> Self {
+        let true_time = Arc::new(AtomicU64::new(0));
         let quiet = vec![vec![0; plan.masters.len()]; plan.clients.len()];
         let mut world = Self {
             random: StdRng::seed_from_u64(plan.seed ^ 0x5eed),
@@ -217,17 +217,17 @@ impl World {
             extensions: Vec::new(),
             leases: Leases::new(&plan),
             blocked: quiet.clone(),
-            trouble: quiet,
+            faulty_until: quiet,
             actions: Arc::default(),
-            oracle: Oracle::new(),
-            truth,
+            history: History::new(),
+            true_time,
             queue: BTreeMap::new(),
             scheduled: 0,
             events: 0,
             hasher: DefaultHasher::new(),
             trace: traced.then(Vec::new),
             plan,
-            bug,
+            mutant,
         };
         world.populate();
         world
@@ -235,7 +235,7 @@ impl World {
 
     fn populate(&mut self) {
         for (index, &(kind, ppm)) in self.plan.masters.iter().enumerate() {
-            let mut master = Master::new(index, kind, Clock::new(&self.truth, ppm, SECOND));
+            let mut master = Master::new(index, kind, Clock::new(&self.true_time, ppm, SECOND));
             master.tracks = !self.plan.untracked[index];
             let (frozen_until, down_until, unpowered_until, loading_until, full_until) = (0, 0, 0, 0, 0);
             self.nodes.push(Node { master, frozen_until, down_until, unpowered_until, loading_until, full_until });
@@ -251,30 +251,30 @@ impl World {
     fn add_client(&mut self, index: usize) {
         let plan = self.plan.clients[index].clone();
         let event_log = Arc::new(EventLog::default());
-        let is_guarded = self.plan.broken == Some(Broken::ForgetsGuarded);
+        let is_guarded = self.plan.violated_assumption == Some(ViolatedAssumption::DataLossWithRestartGuard);
         let guards = Arc::new(Guards::new(is_guarded, self.plan.longest_ttl_ms()));
         let healths = (0..self.nodes.len()).map(|master| {
             let endpoint = self.endpoint(master);
             let health = Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(&guards));
             (Arc::new(endpoint), Arc::new(health))
         });
-        let (healths, clock) = (healths.collect(), Arc::new(Clock::new(&self.truth, plan.ppm, plan.zero)));
-        let wall = Arc::new(Clock::new(&self.truth, plan.ppm, SECOND));
-        let (crowds, idle, workers) = (Arc::default(), Vec::new(), plan.workers);
+        let (healths, clock) = (healths.collect(), Arc::new(Clock::new(&self.true_time, plan.ppm, plan.zero)));
+        let wall = Arc::new(Clock::new(&self.true_time, plan.ppm, SECOND));
+        let (contention, idle, workers) = (Arc::default(), Vec::new(), plan.workers);
         let shared = plan.sharing == Sharing::Loop;
-        let (paused_until, paused_in_all, paused_at, asleep_until) = (0, 0, 0, 0);
+        let (paused_until, total_paused, paused_at, suspended_until) = (0, 0, 0, 0);
         self.clients.push(Client {
             plan,
             clock,
             wall,
             healths,
-            crowds,
+            contention,
             repair_queue: self.repair_queue_of(index),
             idle,
             paused_until,
-            paused_in_all,
+            total_paused,
             paused_at,
-            asleep_until,
+            suspended_until,
         });
         let session = shared.then(|| self.new_session(index));
         for _ in 0..workers {
@@ -289,7 +289,7 @@ impl World {
     fn endpoint(&self, master: usize) -> Endpoint {
         let port = u16::try_from(master).unwrap();
         let mut endpoint = Endpoint::new(Address::Tcp { host: "master".into(), port });
-        if !self.plan.is_distant {
+        if !self.plan.has_high_latency {
             endpoint.socket_timeout =
                 (self.plan.stall_timeout() == 0).then(|| Duration::from_nanos(self.plan.socket_timeout));
             endpoint.connect_timeout = Some(Duration::from_nanos(self.plan.socket_timeout));
@@ -313,28 +313,28 @@ impl World {
             clock: Arc::clone(&self.clients[client].clock),
             wall: Arc::clone(&self.clients[client].wall),
             random: Mutex::new(random),
-            room: self.plan.room,
+            send_buffer_bytes: self.plan.send_buffer_bytes,
             tick: self.plan.tick,
             actions: Arc::clone(&self.actions),
         };
         self.slots.push(Slot {
             session: Session::new(
                 &self.clients[client].healths,
-                Arc::clone(&self.clients[client].crowds),
+                Arc::clone(&self.clients[client].contention),
                 repair_queue,
                 Arc::new(host),
             ),
             client,
-            attended: self.clients[client].plan.sharing == Sharing::Loop,
+            is_driven: self.clients[client].plan.sharing == Sharing::Loop,
             is_in_driver: false,
-            armed: None,
+            timer: None,
             turns: 0,
         });
         session
     }
 
     pub fn now(&self) -> Nanos {
-        self.truth.load(Ordering::Relaxed)
+        self.true_time.load(Ordering::Relaxed)
     }
 
     /// Schedules `event` for `at`, after all events that are already scheduled for this time.
@@ -352,65 +352,65 @@ impl World {
     }
 
     /// Adds an engine result to the hash.
-    pub fn remember(&mut self, what: &impl Hash) {
+    pub fn hash_result(&mut self, what: &impl Hash) {
         what.hash(&mut self.hasher);
     }
 
-    /// Records a violation of `rule`.
-    pub fn violation(&mut self, rule: Rule, what: &str) {
-        self.log(|| format!("VIOLATION {rule:?}: {what}"));
+    /// Records a violation of `violation`.
+    pub fn violation(&mut self, violation: Violation, what: &str) {
+        self.log(|| format!("VIOLATION {violation:?}: {what}"));
         let now = self.now();
-        self.oracle.violations.entry(rule).or_insert_with(|| format!("at {:.3} ms: {what}", now as f64 / 1e6));
+        self.history.violations.entry(violation).or_insert_with(|| format!("at {:.3} ms: {what}", now as f64 / 1e6));
     }
 
     /// Runs all events until none is left.
     pub fn run(mut self) -> Outcome {
         let last = self.plan.end + 400 * SECOND;
         // If data arrives in pieces of a few bytes, one script takes hundreds of events.
-        let most_events = if self.plan.piece < 10 { 20_000_000 } else { 5_000_000 };
+        let most_events = if self.plan.max_fragment_bytes < 10 { 20_000_000 } else { 5_000_000 };
         while let Some(((at, _), event)) = self.queue.pop_first() {
             if at >= FOREVER {
                 break; // only clients that have died still have something to do
             }
             if at > last || self.events > most_events {
-                self.violation(Rule::Overdue, "the run does not terminate");
+                self.violation(Violation::DeadlineExceeded, "the run does not terminate");
                 break;
             }
-            self.truth.store(at, Ordering::Relaxed);
+            self.true_time.store(at, Ordering::Relaxed);
             self.events += 1;
             if self.trace.is_some() {
                 (at, &event).hash(&mut self.hasher);
             }
             self.log(|| event.to_string());
-            self.happen(event);
+            self.dispatch(event);
             self.run_until_stalled();
-            self.check_beliefs();
+            self.check_holders();
         }
         self.check_all_ended();
         Outcome {
             hash: self.hasher.finish(),
             events: self.events,
-            grants: self.oracle.grants,
-            contended: self.oracle.contended,
-            tokens: self.oracle.tokens,
-            tokens_at_once: self.oracle.tokens_at_once,
-            extensions: self.oracle.extensions,
-            losses: self.oracle.losses,
-            commands: self.oracle.commands,
-            waited: self.oracle.waited,
-            violations: std::mem::take(&mut self.oracle.violations),
+            acquisitions: self.history.acquisitions,
+            contended: self.history.contended,
+            tokens: self.history.tokens,
+            first_proposal_tokens: self.history.first_proposal_tokens,
+            extensions: self.history.extensions,
+            losses: self.history.losses,
+            commands: self.history.commands,
+            waited: self.history.waited,
+            violations: std::mem::take(&mut self.history.violations),
             trace: self.trace.take().unwrap_or_default(),
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
-            Event::Up { conn, item } => self.arrive_at_master(conn, item),
-            Event::Down { conn, item } => self.arrive_at_client(conn, item),
+            Event::ToMaster { conn, packet } => self.arrive_at_master(conn, packet),
+            Event::ToClient { conn, packet } => self.arrive_at_client(conn, packet),
             Event::Timer { session, deadline } => {
                 let slot = &mut self.slots[session];
-                if slot.armed == Some(deadline) {
-                    slot.armed = None;
+                if slot.timer == Some(deadline) {
+                    slot.timer = None;
                     self.dirty.insert(session);
                 }
             }
@@ -419,23 +419,25 @@ impl World {
             Event::Cancel { worker, op } => self.cancel(worker, op),
             Event::Fault { index } => self.inject_fault(index),
             Event::Recover { master } => self.recover(master),
-            Event::Break { client, master } => self.reset_all(client, master),
+            Event::ResetConnections { client, master } => self.reset_all(client, master),
             Event::Resume { client } => self.resume(client),
-            Event::Forget { conn, command } => self.forget_command(conn, command),
-            Event::LookForKey { key } => self.look_for_key(&key),
-            Event::Outlived { master, resource, key } => self.check_outlived(master, &resource, &key),
+            Event::DiscardCommand { conn, command } => self.discard_command(conn, command),
+            Event::CheckKeyGone { key } => self.check_key_gone(&key),
+            Event::CheckKeyExpired { master, resource, key } => self.check_key_expired(master, &resource, &key),
             Event::Push { conn, push } => self.push(conn, push),
-            Event::Reap { master, resource } => self.reap(master, &resource),
-            Event::Extend { worker, op } => self.step_to_extend(worker, op),
-            Event::Drive { client } => self.drive(client),
-            Event::LookForRelease { key } => self.look_for_release(&key),
-            Event::LookForLock { op, lacking } => self.look_for_lock(op, lacking),
-            Event::LookForPlaces { op } => self.look_for_places(op),
-            Event::MinHoldEnds { op } => self.check_min_hold(op),
-            Event::HoldEnds { op } => self.end_hold(op),
-            Event::HoldEnded { op, late_before } => self.check_hold_ended(op, late_before),
-            Event::Tell { worker, op } => self.tell(worker, op),
-            Event::Look { session } => _ = self.dirty.insert(session),
+            Event::ExpireKey { master, resource } => self.expire_key(master, &resource),
+            Event::Extend { worker, op } => self.extend_if_holding(worker, op),
+            Event::RunDriver { client } => self.run_driver(client),
+            Event::CheckReleaseResent { key } => self.check_release_resent(&key),
+            Event::CheckBackfill { op, lacking } => self.check_backfill(op, lacking),
+            Event::CheckQueueEmpty { op } => self.check_queue_empty(op),
+            Event::CheckMinHold { op } => self.check_min_hold(op),
+            Event::CheckMaxHold { op } => self.check_max_hold(op),
+            Event::CheckMaxHoldReleased { op, driver_delay_before } => {
+                self.check_max_hold_released(op, driver_delay_before);
+            }
+            Event::CheckExpiry { worker, op } => self.check_expiry(worker, op),
+            Event::Wake { session } => _ = self.dirty.insert(session),
         }
     }
 
@@ -447,13 +449,13 @@ impl World {
     }
 
     fn next_turn(&mut self) -> Option<usize> {
-        self.dirty.append(&mut open(&self.actions).woken);
+        self.dirty.append(&mut lock(&self.actions).woken);
         self.dirty.iter().copied().find(|&session| self.has_turn(session))
     }
 
     fn has_turn(&self, session: usize) -> bool {
         let slot = &self.slots[session];
-        slot.attended && !self.is_paused(slot.client) && self.is_scheduled(session)
+        slot.is_driven && !self.is_paused(slot.client) && self.is_scheduled(session)
     }
 
     pub fn is_paused(&self, client: usize) -> bool {
@@ -465,109 +467,109 @@ impl World {
         let slot = &mut self.slots[session];
         slot.turns += 1;
         slot.session.turn();
-        self.record_attempts();
-        self.carry_out_deeds();
+        self.record_rounds();
+        self.apply_actions();
         self.end_turn_of_leases(session);
         self.start_repairs();
         self.end_operations(session);
         self.end_extensions(session);
         self.end_turn(session);
-        self.arm(session);
+        self.set_timer(session);
     }
 
-    fn arm(&mut self, session: usize) {
+    fn set_timer(&mut self, session: usize) {
         let slot = &mut self.slots[session];
         let deadline = slot.session.wait().deadline.map(|at| Nanos::try_from(at.since_zero().as_nanos()).unwrap());
-        if slot.armed == deadline {
+        if slot.timer == deadline {
             return;
         }
-        slot.armed = deadline;
+        slot.timer = deadline;
         if let Some(deadline) = deadline {
-            let at = self.clients[self.slots[session].client].clock.when_shown(deadline);
+            let at = self.clients[self.slots[session].client].clock.when_reads(deadline);
             self.schedule(at, Event::Timer { session, deadline });
         }
     }
 
-    fn carry_out_deeds(&mut self) {
-        let actions = std::mem::take(&mut open(&self.actions).list);
+    fn apply_actions(&mut self) {
+        let actions = std::mem::take(&mut lock(&self.actions).list);
         for action in actions {
-            self.carry_out(action);
+            self.apply_action(action);
         }
     }
 
     /// Injects one of the plan's faults.
     fn inject_fault(&mut self, index: usize) {
         let (now, fault) = (self.now(), self.plan.faults[index].1.clone());
-        self.oracle.changes += 1;
+        self.history.changes += 1;
         self.log(|| format!("FAULT {fault:?}"));
         match fault {
-            Fault::Freeze { master, lasting } => {
-                self.nodes[master].frozen_until = self.nodes[master].frozen_until.max(now + lasting);
-                self.trouble_all(master, now + lasting);
+            Fault::Freeze { master, duration } => {
+                self.nodes[master].frozen_until = self.nodes[master].frozen_until.max(now + duration);
+                self.mark_master_faulty(master, now + duration);
             }
-            Fault::Kill { master, lasting, forgets } => self.kill(master, lasting, forgets, true),
-            Fault::PowerCut { master, lasting, forgets } => self.kill(master, lasting, forgets, false),
+            Fault::Kill { master, duration, loses_data } => self.kill(master, duration, loses_data, true),
+            Fault::PowerCut { master, duration, loses_data } => self.kill(master, duration, loses_data, false),
             Fault::Reset { client, master } => self.reset_all(client, master),
             Fault::HalfOpen { client, master } => self.half_open(client, master),
-            Fault::Stall { client, master, lasting, reset } => self.stall(client, master, lasting, reset),
-            Fault::Pause { client, lasting } => self.pause(client, lasting),
-            Fault::Die { client, is_killed } => {
+            Fault::Stall { client, master, duration, reset } => self.stall(client, master, duration, reset),
+            Fault::Pause { client, duration } => self.pause(client, duration),
+            Fault::Crash { client, is_killed } => {
                 self.pause(client, FOREVER);
                 let masters = if is_killed { 0..self.nodes.len() } else { 0..0 };
                 masters.for_each(|master| self.reset_all(client, master));
             }
-            Fault::Suspend { client, lasting } => self.suspend(client, lasting),
+            Fault::Suspend { client, duration } => self.suspend(client, duration),
             Fault::SetWallClock { client, by } => {
                 self.clients[client].wall.step(by);
-                if steps_wall_clock(self.bug) {
+                if steps_wall_clock(self.mutant) {
                     self.set_wall_clock(client, by);
                 }
             }
             Fault::FlushScripts { master } => self.nodes[master].master.flush_scripts(),
-            Fault::OutOfMemory { master, lasting } => {
-                self.nodes[master].full_until = now + lasting;
-                self.nodes[master].master.out_of_memory = true;
-                self.schedule(now + lasting, Event::Recover { master });
-                self.trouble_all(master, now + lasting);
+            Fault::OutOfMemory { master, duration } => {
+                self.nodes[master].full_until = now + duration;
+                self.nodes[master].master.is_out_of_memory = true;
+                self.schedule(now + duration, Event::Recover { master });
+                self.mark_master_faulty(master, now + duration);
             }
             Fault::ClockJump { master, by } => self.nodes[master].master.clock.step(by),
             Fault::Delete => self.delete_locks(),
         }
-        if let Fault::Freeze { master, lasting } = fault {
-            self.schedule(now + lasting, Event::Recover { master });
+        if let Fault::Freeze { master, duration } = fault {
+            self.schedule(now + duration, Event::Recover { master });
         }
     }
 
     /// Deletes all locks on the running masters. Holders cannot prevent this, so these locks are no longer checked.
     fn delete_locks(&mut self) {
         let now = self.now();
-        for resource in super::plan::resources(self.plan.resources) {
+        for resource in super::plan::resource_names(self.plan.resources) {
             for master in (0..self.nodes.len()).filter(|&master| self.nodes[master].serves(now)).collect::<Vec<_>>() {
                 self.nodes[master].master.delete_key(&resource);
-                self.tell_of_changes(master);
+                self.send_invalidations(master);
             }
             self.record_deleted(resource);
         }
     }
 
-    fn kill(&mut self, master: usize, lasting: Nanos, forgets: bool, powered: bool) {
+    fn kill(&mut self, master: usize, duration: Nanos, loses_data: bool, powered: bool) {
         let now = self.now();
-        let loading = lasting / 8;
+        let loading = duration / 8;
         let node = &mut self.nodes[master];
-        node.down_until = node.down_until.max(now + lasting);
+        node.down_until = node.down_until.max(now + duration);
         node.loading_until = node.down_until + loading;
         if !powered {
             node.unpowered_until = node.down_until;
         }
-        if forgets {
-            node.master.forget();
+        if loses_data {
+            node.master.lose_data();
         }
         node.master.flush_scripts();
         node.master.restart();
         node.master.loading = true;
         let (up, loaded) = (node.down_until, node.loading_until);
         self.drop_connections(master, powered);
-        self.trouble_all(master, loaded);
+        self.mark_master_faulty(master, loaded);
         self.schedule(up, Event::Recover { master });
         self.schedule(loaded, Event::Recover { master });
     }
@@ -577,19 +579,19 @@ impl World {
         let now = self.now();
         let node = &mut self.nodes[master];
         node.master.loading = now < node.loading_until;
-        node.master.out_of_memory = now < node.full_until;
+        node.master.is_out_of_memory = now < node.full_until;
         if node.serves(now) {
             self.serve_all(master);
         }
     }
 
-    fn pause(&mut self, client: usize, lasting: Nanos) {
+    fn pause(&mut self, client: usize, duration: Nanos) {
         let (now, paused) = (self.now(), self.is_paused(client));
         let client_state = &mut self.clients[client];
         if !paused {
             client_state.paused_at = now;
         }
-        client_state.paused_until = client_state.paused_until.max(now + lasting);
+        client_state.paused_until = client_state.paused_until.max(now + duration);
         let until = client_state.paused_until;
         self.schedule(until, Event::Resume { client });
     }
@@ -600,32 +602,32 @@ impl World {
         }
         let now = self.now();
         let client_state = &mut self.clients[client];
-        client_state.paused_in_all += now.saturating_sub(client_state.paused_at);
+        client_state.total_paused += now.saturating_sub(client_state.paused_at);
         client_state.paused_at = now;
         // After a suspension, the sessions continue to wait.
-        if now > client_state.asleep_until {
-            self.touch(client);
+        if now > client_state.suspended_until {
+            self.wake_sessions(client);
         }
     }
 
     /// Suspends the machine of a client. Nothing reaches it, and its timers stop. Its clock continues.
-    fn suspend(&mut self, client: usize, lasting: Nanos) {
-        let awake = self.now() + lasting;
-        (0..self.nodes.len()).for_each(|master| self.stall(client, master, lasting, false));
-        self.pause(client, lasting);
-        self.clients[client].asleep_until = awake;
+    fn suspend(&mut self, client: usize, duration: Nanos) {
+        let awake = self.now() + duration;
+        (0..self.nodes.len()).for_each(|master| self.stall(client, master, duration, false));
+        self.pause(client, duration);
+        self.clients[client].suspended_until = awake;
         // Everything that is due by then is late by up to one wait.
-        self.clients[client].paused_in_all += MAX_WAIT;
+        self.clients[client].total_paused += MAX_WAIT;
         for session in (0..self.slots.len()).filter(|&session| self.slots[session].client == client).collect::<Vec<_>>()
         {
-            if let Some(deadline) = self.slots[session].armed.take() {
-                let at = self.clients[client].clock.when_shown(deadline);
+            if let Some(deadline) = self.slots[session].timer.take() {
+                let at = self.clients[client].clock.when_reads(deadline);
                 let at = self.end_of_wait(at, awake, true);
-                self.schedule(at, Event::Look { session });
+                self.schedule(at, Event::Wake { session });
             }
         }
         let is_wait = |event: &Event| match event {
-            Event::Extend { worker, .. } | Event::Tell { worker, .. } | Event::Retry { worker, .. } => {
+            Event::Extend { worker, .. } | Event::CheckExpiry { worker, .. } | Event::Retry { worker, .. } => {
                 Some((*worker, true))
             }
             Event::Step { worker } | Event::Cancel { worker, .. } => Some((*worker, false)),
@@ -647,40 +649,40 @@ impl World {
         if is_cut { at.max(awake + left.min(self.random.random_range(0..MAX_WAIT))) } else { awake + left }
     }
 
-    fn touch(&mut self, client: usize) {
+    fn wake_sessions(&mut self, client: usize) {
         self.dirty.extend((0..self.slots.len()).filter(|&session| self.slots[session].client == client));
     }
 
     fn set_wall_clock(&mut self, client: usize, by: i64) {
         self.clients[client].clock.step(by);
-        self.slots.iter_mut().filter(|slot| slot.client == client).for_each(|slot| slot.armed = None);
-        self.touch(client);
+        self.slots.iter_mut().filter(|slot| slot.client == client).for_each(|slot| slot.timer = None);
+        self.wake_sessions(client);
     }
 
     /// Records a fault between `master` and all clients until `until`.
-    fn trouble_all(&mut self, master: usize, until: Nanos) {
+    fn mark_master_faulty(&mut self, master: usize, until: Nanos) {
         for client in 0..self.clients.len() {
-            self.trouble_between(client, master, until);
+            self.mark_faulty(client, master, until);
         }
     }
 
-    pub fn trouble_between(&mut self, client: usize, master: usize, until: Nanos) {
-        let trouble = &mut self.trouble[client][master];
-        *trouble = (*trouble).max(until);
+    pub fn mark_faulty(&mut self, client: usize, master: usize, until: Nanos) {
+        let faulty_until = &mut self.faulty_until[client][master];
+        *faulty_until = (*faulty_until).max(until);
     }
 
-    pub fn is_calm(&self) -> bool {
-        self.plan.is_calm()
+    pub fn is_fault_free(&self) -> bool {
+        self.plan.is_fault_free()
     }
 }
 
 impl std::fmt::Display for Event {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::Up { conn, item } => write!(f, "conn {conn} -> master  {item}"),
-            Self::Down { conn, item } => write!(f, "conn {conn} -> client  {item}"),
-            Self::LookForKey { key } => write!(f, "look for {}", key.escape_ascii()),
-            Self::Outlived { master, key, .. } => write!(f, "master {master}: outlived {}", key.escape_ascii()),
+            Self::ToMaster { conn, packet } => write!(f, "conn {conn} -> master  {packet}"),
+            Self::ToClient { conn, packet } => write!(f, "conn {conn} -> client  {packet}"),
+            Self::CheckKeyGone { key } => write!(f, "look for {}", key.escape_ascii()),
+            Self::CheckKeyExpired { master, key, .. } => write!(f, "master {master}: outlived {}", key.escape_ascii()),
             Self::Timer { session, deadline } => {
                 write!(f, "session {session}: timer {:.3} ms", *deadline as f64 / MS as f64)
             }
