@@ -5,31 +5,15 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use redlock::timing::{REPLY_TIMEOUT, STALL_TIMEOUT};
 
-use super::master::Kind;
-use super::time::{MS, Nanos, RATE_BOUND_PPM, SECOND, as_nanos};
+use crate::simulation::faults::{Fault, ViolatedAssumption};
+use crate::simulation::server::master::Kind;
+use crate::simulation::time::{MS, Nanos, RATE_BOUND_PPM, SECOND, as_nanos};
 
 /// The seeds of `make soak` start here. Most generate small scenarios, so that many can run.
 const FIRST_SMALL_SEED: u64 = 1 << 40;
 
 /// The maximum delay of a notification.
 pub const MAX_PUSH_DELAY: Nanos = 300 * MS;
-
-/// A deliberate violation of a Redlock assumption, with or without a mitigation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ViolatedAssumption {
-    /// Masters restart immediately without their data.
-    DataLoss,
-    /// Masters restart without their data, but only after the longest TTL.
-    DataLossWithDelayedRestart,
-    /// Masters restart immediately without their data, but clients use `restart_guard`.
-    DataLossWithRestartGuard,
-    /// A master's clock jumps forward by an hour.
-    ClockJumps,
-    /// A client's clock is 5 % slow, which is more than the drift allows for.
-    SlowClock,
-    /// A client is paused between checking its lock and acting.
-    PauseAfterCheck,
-}
 
 /// How a client's callers share its sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,39 +33,6 @@ pub struct ClientPlan {
     pub zero: Nanos,
     pub sharing: Sharing,
     pub workers: usize,
-}
-
-/// An injected fault.
-#[derive(Debug, Clone)]
-pub enum Fault {
-    /// A master's process freezes, but its kernel keeps running.
-    Freeze { master: usize, duration: Nanos },
-    /// A master's process is killed and restarted.
-    Kill { master: usize, duration: Nanos, loses_data: bool },
-    /// A master's machine loses power temporarily.
-    PowerCut { master: usize, duration: Nanos, loses_data: bool },
-    /// All connections between a client and a master are reset.
-    Reset { client: usize, master: usize },
-    /// A master drops its connections to a client without notifying the client.
-    HalfOpen { client: usize, master: usize },
-    /// A client is temporarily partitioned from a master. Afterward, the data arrives or the connections are reset.
-    Stall { client: usize, master: usize, duration: Nanos, reset: bool },
-    /// A client's process is paused, but its kernel keeps running.
-    Pause { client: usize, duration: Nanos },
-    /// The process of a client dies, or its whole machine. Only in the first case are its connections closed.
-    Crash { client: usize, is_killed: bool },
-    /// A client's machine is suspended. Its clock continues, but its timers do not.
-    Suspend { client: usize, duration: Nanos },
-    /// A client's wall clock is stepped. The engine only uses that clock for its first token proposal.
-    SetWallClock { client: usize, by: i64 },
-    /// `SCRIPT FLUSH`.
-    FlushScripts { master: usize },
-    /// A master rejects `SET` with `-OOM`.
-    OutOfMemory { master: usize, duration: Nanos },
-    /// A master's clock jumps.
-    ClockJump { master: usize, by: i64 },
-    /// An operator deletes all locks on the running masters.
-    Delete,
 }
 
 /// A scenario: everything that is decided before the run starts.
@@ -477,73 +428,6 @@ impl Plan {
             }
         }
     }
-
-    fn draw_faults(&mut self, random: &mut StdRng) {
-        for _ in 0..random.random_range(0..=12) {
-            let at = random.random_range(0..self.end);
-            let fault = self.draw_fault(random);
-            self.faults.push((at, fault));
-        }
-        for _ in 0..8 {
-            let (at, client) = (random.random_range(0..self.end), random.random_range(0..self.clients.len()));
-            self.faults.push((at, Fault::SetWallClock { client, by: wall_clock_step(random) }));
-        }
-    }
-
-    /// Makes all masters unresponsive simultaneously, for longer than any caller waits. The run continues afterward.
-    fn freeze_all_masters(&mut self, random: &mut StdRng) {
-        let (at, duration) = (random.random_range(0..self.end / 2), log_uniform(random, 500, 4000) * MS);
-        self.faults.extend((0..self.masters.len()).map(|master| (at, Fault::Freeze { master, duration })));
-        self.end = self.end.max(at + duration + 4 * SECOND);
-        self.operations *= 3;
-    }
-
-    fn draw_fault(&self, random: &mut StdRng) -> Fault {
-        let (client, master) = (random.random_range(0..self.clients.len()), random.random_range(0..self.masters.len()));
-        let duration = log_uniform(random, 1, 2000) * MS;
-        let loses_data = false;
-        match random.random_range(0..19) {
-            0..=3 => Fault::Freeze { master, duration },
-            4..=5 => Fault::Kill { master, duration, loses_data },
-            6 => Fault::PowerCut { master, duration, loses_data },
-            7..=8 => Fault::Reset { client, master },
-            9 => Fault::HalfOpen { client, master },
-            10..=13 => Fault::Stall { client, master, duration, reset: random.random_bool(0.4) },
-            14..=16 => Fault::Pause { client, duration: duration.min(3 * self.ttl_ms * MS) },
-            17 => Fault::FlushScripts { master },
-            _ => Fault::OutOfMemory { master, duration },
-        }
-    }
-
-    /// Violates one assumption repeatedly, with no other faults.
-    fn violate_assumption(&mut self, random: &mut StdRng) {
-        self.ttl_ms = self.ttl_ms.max(500);
-        self.end = 10 * SECOND;
-        let ttl = self.ttl_ms * MS;
-        for _ in 0..8 {
-            let master = random.random_range(0..self.masters.len());
-            let at = random.random_range(0..self.end);
-            let client = random.random_range(0..self.clients.len());
-            self.faults.extend(match self.violated_assumption {
-                Some(ViolatedAssumption::DataLoss | ViolatedAssumption::DataLossWithRestartGuard) => {
-                    Some((at, Fault::Kill { master, duration: 5 * MS, loses_data: true }))
-                }
-                Some(ViolatedAssumption::DataLossWithDelayedRestart) => {
-                    Some((at, Fault::Kill { master, duration: ttl + ttl / 50, loses_data: true }))
-                }
-                Some(ViolatedAssumption::ClockJumps) => {
-                    Some((at, Fault::ClockJump { master, by: 3600 * SECOND.cast_signed() }))
-                }
-                Some(ViolatedAssumption::PauseAfterCheck) => {
-                    Some((at, Fault::Pause { client, duration: ttl + ttl / 2 }))
-                }
-                _ => None,
-            });
-        }
-        if self.violated_assumption == Some(ViolatedAssumption::SlowClock) {
-            self.clients.iter_mut().step_by(2).for_each(|client| client.ppm = -50_000);
-        }
-    }
 }
 
 /// The names of this many locks.
@@ -573,11 +457,6 @@ fn draw_client(random: &mut StdRng) -> ClientPlan {
             *[1, 1, 2, 3, 6].choose(random).unwrap()
         },
     }
-}
-
-fn wall_clock_step(random: &mut StdRng) -> i64 {
-    let by = log_uniform(random, 10, 3_600_000).cast_signed() * MS.cast_signed();
-    if random.random_bool(0.5) { by } else { -by }
 }
 
 /// Small and large numbers are equally likely, on a logarithmic scale.

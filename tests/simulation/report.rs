@@ -2,10 +2,11 @@
 
 use std::fmt::{Debug, Write};
 
-use super::Mutant;
-use super::oracle::Violation;
-use super::plan::{Plan, ViolatedAssumption};
-use super::runner::{self, Run, Seeds};
+use crate::simulation::Mutant;
+use crate::simulation::checks::Violation;
+use crate::simulation::faults::ViolatedAssumption;
+use crate::simulation::plan::Plan;
+use crate::simulation::runner::{self, Run, Seeds};
 
 /// Shows one seed, event by event.
 ///

@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use redlock::clock::{BootClock, Clock};
 
-use super::Mutant;
-use super::oracle::Violation;
-use super::plan::{Plan, ViolatedAssumption};
-use super::time::{MS, Nanos};
-use super::world::{Outcome, World};
+use crate::simulation::Mutant;
+use crate::simulation::checks::Violation;
+use crate::simulation::faults::ViolatedAssumption;
+use crate::simulation::plan::Plan;
+use crate::simulation::time::{MS, Nanos};
+use crate::simulation::world::{Outcome, World};
 
 /// Which seeds to run.
 #[derive(Debug, Clone, Copy)]

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rand::SeedableRng;
 use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
 use redlock::engine::Session;
 use redlock::engine::contention::ContentionTracker;
 use redlock::engine::repair_queue::RepairQueue;
@@ -15,19 +15,18 @@ use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::{EventLog, Health};
 use redlock::master::quarantine::Guards;
 
-use super::extending::PendingExtension;
-use super::leases::Leases;
-use super::master::Master;
-use super::network::{Conn, Packet};
-use super::oracle::{History, Violation};
-use super::plan::{ClientPlan, Fault, Plan, Sharing, ViolatedAssumption};
-use super::time::{Clock, FOREVER, MS, Nanos, SECOND};
-use super::wire::{Actions, Host, lock};
-use super::worker::Worker;
-use super::{Mutant, steps_wall_clock};
-
-/// The maximum time for which the host waits before reading the clock again.
-const MAX_WAIT: Nanos = SECOND;
+use crate::simulation::Mutant;
+use crate::simulation::checks::Violation;
+use crate::simulation::checks::history::History;
+use crate::simulation::client::driver::Leases;
+use crate::simulation::client::holder::PendingExtension;
+use crate::simulation::client::worker::Worker;
+use crate::simulation::faults::ViolatedAssumption;
+use crate::simulation::host::{Actions, Host, lock};
+use crate::simulation::network::{Conn, Packet};
+use crate::simulation::plan::{ClientPlan, Plan, Sharing};
+use crate::simulation::server::master::Master;
+use crate::simulation::time::{Clock, FOREVER, MS, Nanos, SECOND};
 
 /// A scheduled event.
 #[derive(Debug, Hash)]
@@ -177,7 +176,7 @@ pub struct World {
     pub actions: Arc<Mutex<Actions>>,
     pub history: History,
     true_time: Arc<AtomicU64>,
-    queue: BTreeMap<(Nanos, u64), Event>,
+    pub queue: BTreeMap<(Nanos, u64), Event>,
     scheduled: u64,
     events: u64,
     hasher: DefaultHasher,
@@ -248,7 +247,7 @@ impl World {
         }
     }
 
-    fn add_client(&mut self, index: usize) {
+    pub fn add_client(&mut self, index: usize) {
         let plan = self.plan.clients[index].clone();
         let event_log = Arc::new(EventLog::default());
         let is_guarded = self.plan.violated_assumption == Some(ViolatedAssumption::DataLossWithRestartGuard);
@@ -495,180 +494,6 @@ impl World {
         for action in actions {
             self.apply_action(action);
         }
-    }
-
-    /// Injects one of the plan's faults.
-    fn inject_fault(&mut self, index: usize) {
-        let (now, fault) = (self.now(), self.plan.faults[index].1.clone());
-        self.history.changes += 1;
-        self.log(|| format!("FAULT {fault:?}"));
-        match fault {
-            Fault::Freeze { master, duration } => {
-                self.nodes[master].frozen_until = self.nodes[master].frozen_until.max(now + duration);
-                self.mark_master_faulty(master, now + duration);
-            }
-            Fault::Kill { master, duration, loses_data } => self.kill(master, duration, loses_data, true),
-            Fault::PowerCut { master, duration, loses_data } => self.kill(master, duration, loses_data, false),
-            Fault::Reset { client, master } => self.reset_all(client, master),
-            Fault::HalfOpen { client, master } => self.half_open(client, master),
-            Fault::Stall { client, master, duration, reset } => self.stall(client, master, duration, reset),
-            Fault::Pause { client, duration } => self.pause(client, duration),
-            Fault::Crash { client, is_killed } => {
-                self.pause(client, FOREVER);
-                let masters = if is_killed { 0..self.nodes.len() } else { 0..0 };
-                masters.for_each(|master| self.reset_all(client, master));
-            }
-            Fault::Suspend { client, duration } => self.suspend(client, duration),
-            Fault::SetWallClock { client, by } => {
-                self.clients[client].wall.step(by);
-                if steps_wall_clock(self.mutant) {
-                    self.set_wall_clock(client, by);
-                }
-            }
-            Fault::FlushScripts { master } => self.nodes[master].master.flush_scripts(),
-            Fault::OutOfMemory { master, duration } => {
-                self.nodes[master].full_until = now + duration;
-                self.nodes[master].master.is_out_of_memory = true;
-                self.schedule(now + duration, Event::Recover { master });
-                self.mark_master_faulty(master, now + duration);
-            }
-            Fault::ClockJump { master, by } => self.nodes[master].master.clock.step(by),
-            Fault::Delete => self.delete_locks(),
-        }
-        if let Fault::Freeze { master, duration } = fault {
-            self.schedule(now + duration, Event::Recover { master });
-        }
-    }
-
-    /// Deletes all locks on the running masters. Holders cannot prevent this, so these locks are no longer checked.
-    fn delete_locks(&mut self) {
-        let now = self.now();
-        for resource in super::plan::resource_names(self.plan.resources) {
-            for master in (0..self.nodes.len()).filter(|&master| self.nodes[master].serves(now)).collect::<Vec<_>>() {
-                self.nodes[master].master.delete_key(&resource);
-                self.send_invalidations(master);
-            }
-            self.record_deleted(resource);
-        }
-    }
-
-    fn kill(&mut self, master: usize, duration: Nanos, loses_data: bool, powered: bool) {
-        let now = self.now();
-        let loading = duration / 8;
-        let node = &mut self.nodes[master];
-        node.down_until = node.down_until.max(now + duration);
-        node.loading_until = node.down_until + loading;
-        if !powered {
-            node.unpowered_until = node.down_until;
-        }
-        if loses_data {
-            node.master.lose_data();
-        }
-        node.master.flush_scripts();
-        node.master.restart();
-        node.master.loading = true;
-        let (up, loaded) = (node.down_until, node.loading_until);
-        self.drop_connections(master, powered);
-        self.mark_master_faulty(master, loaded);
-        self.schedule(up, Event::Recover { master });
-        self.schedule(loaded, Event::Recover { master });
-    }
-
-    /// Executes a master's backlog of commands if it has recovered.
-    fn recover(&mut self, master: usize) {
-        let now = self.now();
-        let node = &mut self.nodes[master];
-        node.master.loading = now < node.loading_until;
-        node.master.is_out_of_memory = now < node.full_until;
-        if node.serves(now) {
-            self.serve_all(master);
-        }
-    }
-
-    fn pause(&mut self, client: usize, duration: Nanos) {
-        let (now, paused) = (self.now(), self.is_paused(client));
-        let client_state = &mut self.clients[client];
-        if !paused {
-            client_state.paused_at = now;
-        }
-        client_state.paused_until = client_state.paused_until.max(now + duration);
-        let until = client_state.paused_until;
-        self.schedule(until, Event::Resume { client });
-    }
-
-    fn resume(&mut self, client: usize) {
-        if self.is_paused(client) {
-            return;
-        }
-        let now = self.now();
-        let client_state = &mut self.clients[client];
-        client_state.total_paused += now.saturating_sub(client_state.paused_at);
-        client_state.paused_at = now;
-        // After a suspension, the sessions continue to wait.
-        if now > client_state.suspended_until {
-            self.wake_sessions(client);
-        }
-    }
-
-    /// Suspends the machine of a client. Nothing reaches it, and its timers stop. Its clock continues.
-    fn suspend(&mut self, client: usize, duration: Nanos) {
-        let awake = self.now() + duration;
-        (0..self.nodes.len()).for_each(|master| self.stall(client, master, duration, false));
-        self.pause(client, duration);
-        self.clients[client].suspended_until = awake;
-        // Everything that is due by then is late by up to one wait.
-        self.clients[client].total_paused += MAX_WAIT;
-        for session in (0..self.slots.len()).filter(|&session| self.slots[session].client == client).collect::<Vec<_>>()
-        {
-            if let Some(deadline) = self.slots[session].timer.take() {
-                let at = self.clients[client].clock.when_reads(deadline);
-                let at = self.end_of_wait(at, awake, true);
-                self.schedule(at, Event::Wake { session });
-            }
-        }
-        let is_wait = |event: &Event| match event {
-            Event::Extend { worker, .. } | Event::CheckExpiry { worker, .. } | Event::Retry { worker, .. } => {
-                Some((*worker, true))
-            }
-            Event::Step { worker } | Event::Cancel { worker, .. } => Some((*worker, false)),
-            _ => None,
-        };
-        let waits = self.queue.iter().filter_map(|(&place, event)| Some((place, is_wait(event)?)));
-        let waits = waits.filter(|&(_, (worker, _))| self.workers[worker].client == client);
-        for (place, (_, is_cut)) in waits.collect::<Vec<_>>() {
-            let event = self.queue.remove(&place).unwrap();
-            let at = self.end_of_wait(place.0, awake, is_cut);
-            self.queue.insert((at, place.1), event);
-        }
-    }
-
-    /// Returns when a task due `at` runs if its machine is suspended from now until `awake`. The library reads the
-    /// clock periodically, but its callers only sleep.
-    fn end_of_wait(&mut self, at: Nanos, awake: Nanos, is_cut: bool) -> Nanos {
-        let left = at.saturating_sub(self.now());
-        if is_cut { at.max(awake + left.min(self.random.random_range(0..MAX_WAIT))) } else { awake + left }
-    }
-
-    fn wake_sessions(&mut self, client: usize) {
-        self.dirty.extend((0..self.slots.len()).filter(|&session| self.slots[session].client == client));
-    }
-
-    fn set_wall_clock(&mut self, client: usize, by: i64) {
-        self.clients[client].clock.step(by);
-        self.slots.iter_mut().filter(|slot| slot.client == client).for_each(|slot| slot.timer = None);
-        self.wake_sessions(client);
-    }
-
-    /// Records a fault between `master` and all clients until `until`.
-    fn mark_master_faulty(&mut self, master: usize, until: Nanos) {
-        for client in 0..self.clients.len() {
-            self.mark_faulty(client, master, until);
-        }
-    }
-
-    pub fn mark_faulty(&mut self, client: usize, master: usize, until: Nanos) {
-        let faulty_until = &mut self.faulty_until[client][master];
-        *faulty_until = (*faulty_until).max(until);
     }
 
     pub fn is_fault_free(&self) -> bool {

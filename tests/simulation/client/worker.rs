@@ -10,17 +10,18 @@ use redlock::engine::SessionContext;
 use redlock::engine::acquire::{AttemptResult, Call};
 use redlock::engine::release::{ReleaseReply, Subject, release};
 use redlock::engine::request::{Held, Request, Retry, Role, Target, Vote};
-use redlock::host::pool::{self, Idle};
+use redlock::host::pool;
+use redlock::host::pool::Idle;
 use redlock::lock_state::LockState;
 use redlock::quorum;
 use tokio::sync::oneshot;
 
-use super::acquire::acquire;
-use super::extending::Hold;
-use super::leases::drift_ms;
-use super::plan::{Sharing, log_uniform, resource_names};
-use super::time::{MS, Nanos, as_nanos};
-use super::world::{Event, World};
+use crate::simulation::acquire::acquire;
+use crate::simulation::client::driver::drift_ms;
+use crate::simulation::client::holder::Hold;
+use crate::simulation::plan::{Sharing, log_uniform, resource_names};
+use crate::simulation::time::{MS, Nanos, as_nanos};
+use crate::simulation::world::{Event, World};
 
 /// One caller: a thread or a task of a client.
 pub struct Worker {
@@ -315,7 +316,7 @@ impl World {
         session
     }
 
-    pub fn take_idle_session(&mut self, client: usize, key: Option<&[u8]>) -> Option<usize> {
+    fn take_idle_session(&mut self, client: usize, key: Option<&[u8]>) -> Option<usize> {
         let index = pool::choose(&mut IdleOf { world: self, client }, key)?;
         Some(self.clients[client].idle.remove(index))
     }

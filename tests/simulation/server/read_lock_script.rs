@@ -1,14 +1,9 @@
-//! A model of the read lock script for the simulated servers, and the check that readers do not starve a writer.
+//! A model of the read lock script for the simulated servers.
 
-use redlock::engine::request::Role;
 use redlock::wire::shared::{MARKER, SCRIPT};
 
-use super::master::{CommandEffect, Master, OOM, number};
-use super::oracle::{Op, Violation};
-use super::plan::MAX_PUSH_DELAY;
-use super::resp::{Command, Protocol, bulk, integer};
-use super::time::MS;
-use super::world::World;
+use crate::simulation::server::master::{CommandEffect, Master, OOM, number};
+use crate::simulation::server::resp::{Command, Protocol, bulk, integer};
 
 /// The script mutants, as `(original, replacement)`.
 const OWN_DEADLINE: (&str, &str) = ("math.max(last, deadline)", "deadline");
@@ -99,31 +94,5 @@ impl Master {
             None => _ = self.delete_key(call.lock),
         }
         own
-    }
-}
-
-impl World {
-    /// Checks that a reader whose first attempt succeeded did not bypass a waiting writer.
-    pub fn check_gate(&mut self, op: usize) {
-        let reader = &self.history.ops[op];
-        let is_undisturbed =
-            self.is_ideal(reader.ttl_ms) && self.max_driver_delay() == 0 && self.plan.blocked_extensions == 0.0;
-        if reader.role != Some(Role::Reader) || reader.keys.len() > 1 || !is_undisturbed {
-            return;
-        }
-        // A writer needs some time to close the gate. While others wait, the gate may be theirs.
-        let to_close =
-            24 * self.plan.longest_delay() + MAX_PUSH_DELAY + 1600 * MS * u64::from(!self.plan.always_notifies());
-        let since = reader.began.saturating_sub(to_close + 500 * MS);
-        let rivals = || self.history.ops.iter().filter(|other| other.overlaps(&reader.wanted));
-        let is_alone = |writer: &Op| {
-            let has_waited = |other: &&Op| other.wait.end > since && other.wait.end > other.wait.start + to_close / 10;
-            let may_be_ahead = |other: &&Op| other.role != Some(Role::Reader) || other.began < since;
-            rivals().filter(has_waited).filter(may_be_ahead).all(|other| std::ptr::eq(other, writer))
-        };
-        let waits = |writer: &&Op| writer.is_waiting && writer.began < since && !self.may_be_outside_queue(writer);
-        if rivals().filter(waits).any(|writer| writer.role == Some(Role::Writer) && is_alone(writer)) {
-            self.violation(Violation::WriterStarves, &format!("op {op} bypassed a waiting writer"));
-        }
     }
 }

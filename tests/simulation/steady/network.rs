@@ -1,4 +1,4 @@
-//! The network of the [steady-state scenario](super::steady): sessions and masters, with delays and a few faults.
+//! The network of the [steady-state scenario](super): sessions and masters, with delays and a few faults.
 //!
 //! `World` checks every event against the whole history, which is too slow for thousands of acquisitions per run.
 
@@ -14,10 +14,10 @@ use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::Health;
 use redlock::wire::script::UNTRACK;
 
-use super::master::{Kind, Master, number};
-use super::resp::{CommandParser, Protocol, invalidate};
-use super::time::{Clock, Nanos, SECOND, as_nanos};
-use super::wire::{Action, Actions, Host, Socket, lock};
+use crate::simulation::host::{Action, Actions, Host, Socket, lock};
+use crate::simulation::server::master::{Kind, Master, number};
+use crate::simulation::server::resp::{CommandParser, Protocol, invalidate};
+use crate::simulation::time::{Clock, Nanos, SECOND, as_nanos};
 
 /// A master, and the faults that affect it.
 pub struct Server {

@@ -16,8 +16,8 @@ use redlock::clock::{Clock as EngineClock, Instant};
 use redlock::runtime::{ByteStream, Effects, Handle, HostWaker, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::fencing::EPOCH;
-use super::time::Clock;
+use crate::simulation::server::fence_script::EPOCH;
+use crate::simulation::time::Clock;
 
 /// An engine action during a turn. `World` applies the actions afterward, in order.
 pub enum Action {

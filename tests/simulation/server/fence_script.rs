@@ -2,9 +2,9 @@
 
 use redlock::wire::fence::{ACQUIRE, BUMP};
 
-use super::master::{CommandEffect, Master};
-use super::resp::{bulk, integer};
-use super::time::{MS, Nanos, SECOND};
+use crate::simulation::server::master::{CommandEffect, Master};
+use crate::simulation::server::resp::{bulk, integer};
+use crate::simulation::time::{MS, Nanos, SECOND};
 
 /// The Unix time at which each run starts.
 pub const EPOCH: Nanos = 1_700_000_000 * SECOND;

@@ -16,23 +16,21 @@ use redlock::engine::request::Held;
 use redlock::engine::shared_lease::{Listener, SharedLease};
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum;
-use redlock::timing::REPLY_TIMEOUT;
-use redlock::wire::queue;
 use redlock::wire::script::SHORTEN;
 use tokio::sync::oneshot;
 
-use super::extending::Hold;
-use super::oracle::{Op, Violation};
-use super::plan::{Plan, Sharing, log_uniform};
-use super::readers;
-use super::resp::Command;
-use super::time::{Clock, MS, Nanos, SECOND, as_nanos};
-use super::wire::lock;
-use super::worker::Worker;
-use super::world::{Event, Node, World};
+use crate::simulation::checks::history::Op;
+use crate::simulation::client::holder::Hold;
+use crate::simulation::client::worker::Worker;
+use crate::simulation::host::{host_waker, lock};
+use crate::simulation::plan::{Plan, Sharing, log_uniform};
+use crate::simulation::server::read_lock_script::ReadLockCall;
+use crate::simulation::server::resp::Command;
+use crate::simulation::time::{Clock, MS, Nanos};
+use crate::simulation::world::{Event, World};
 
 /// A notification to the holder of a lease.
-enum LeaseEvent {
+pub enum LeaseEvent {
     ExtensionAttempt { was_extended: bool, began: Instant },
     Lost(Reason),
 }
@@ -85,17 +83,17 @@ struct LeaseWorkload {
 
 /// The thread that renews the leases of one client.
 #[derive(Default)]
-struct Driver {
+pub struct Driver {
     /// The session used for renewals.
-    session: Option<usize>,
+    pub session: Option<usize>,
     jobs: Vec<(usize, Job)>,
     /// Until when the thread is descheduled, and its total descheduled time.
-    descheduled_until: Nanos,
-    total_driver_delay: Nanos,
+    pub descheduled_until: Nanos,
+    pub total_driver_delay: Nanos,
     /// When the thread starts the last delayed job.
-    delayed_job_at: Nanos,
+    pub delayed_job_at: Nanos,
     /// The descheduled time that the thread has not reported yet.
-    unreported_delay: Nanos,
+    pub unreported_delay: Nanos,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -107,22 +105,22 @@ enum Job {
 }
 
 /// The simulator's record of a lease.
-struct LeaseRecord {
-    lease: Arc<SharedLease>,
-    worker: usize,
+pub struct LeaseRecord {
+    pub lease: Arc<SharedLease>,
+    pub worker: usize,
     /// The shortest TTL that the holder has requested. An extension may take half its TTL.
-    shortest_ttl: Ttl,
-    is_renewed: bool,
+    pub shortest_ttl: Ttl,
+    pub is_renewed: bool,
     /// Whether an extension is in flight.
-    is_extending: bool,
+    pub is_extending: bool,
     /// When its holder dropped it, by the client's clock.
-    abandoned_at: Option<Instant>,
+    pub abandoned_at: Option<Instant>,
     /// When its release began, by the client's clock and in true time.
-    released_at: Option<(Instant, Nanos)>,
+    pub released_at: Option<(Instant, Nanos)>,
     /// Whether the driver was descheduled while releasing the lease. Some connections may have opened too late.
-    is_released_late: bool,
+    pub is_released_late: bool,
     /// Whether no quorum had the lock on release. `None` unless the holder itself releases it as a lease.
-    was_gone: Option<bool>,
+    pub was_gone: Option<bool>,
 }
 
 /// A release by a driver.
@@ -138,11 +136,11 @@ pub struct Leases {
     workload: LeaseWorkload,
     random: StdRng,
     inbox: Inbox,
-    drivers: Vec<Driver>,
-    records: BTreeMap<usize, LeaseRecord>,
-    ops: BTreeMap<Vec<u8>, usize>,
+    pub drivers: Vec<Driver>,
+    pub records: BTreeMap<usize, LeaseRecord>,
+    pub ops: BTreeMap<Vec<u8>, usize>,
     /// The leases that are not being released yet.
-    held: Vec<usize>,
+    pub held: Vec<usize>,
     releases: Vec<DriverRelease>,
 }
 
@@ -173,7 +171,7 @@ impl World {
     }
 
     /// The true time at which a client's clock shows `shown`.
-    fn true_time(&self, client: usize, shown: Instant) -> Nanos {
+    pub fn true_time(&self, client: usize, shown: Instant) -> Nanos {
         self.clients[client].clock.when_reads(Nanos::try_from(shown.since_zero().as_nanos()).unwrap())
     }
 
@@ -242,17 +240,6 @@ impl World {
         random.random_bool(workload.abandons) && !awaits
     }
 
-    /// Records the TTL that a holder requested for an extension.
-    pub fn record_ttl(&mut self, op: usize, ttl: Ttl) {
-        let shortest = &mut self.leases.records.get_mut(&op).unwrap().shortest_ttl;
-        *shortest = std::cmp::min_by_key(*shortest, ttl, |ttl| ttl.ms);
-    }
-
-    /// Whether the lease is renewed.
-    pub fn is_renewed(&self, op: usize) -> bool {
-        self.leases.records.get(&op).is_some_and(|record| record.is_renewed)
-    }
-
     /// Whether a caller passes the current deadline when extending a plain lock.
     pub fn draw_knows_deadline(&mut self) -> bool {
         self.leases.random.random_bool(0.5)
@@ -273,12 +260,6 @@ impl World {
         self.leave_awaiting_session(worker, &hold.lease.lock_state().key);
         let delay = if self.leases.workload.deschedules > 0.0 { self.draw_driver_delay() } else { 0 };
         self.submit_job(client, op, Job::Release, delay);
-    }
-
-    /// The maximum duration of a lease release, which may have to wait for an extension.
-    pub fn lease_bound(&self) -> Nanos {
-        let extension = (self.plan.longest_ttl_ms() * MS / 2).min(as_nanos(REPLY_TIMEOUT)) + self.release_bound();
-        extension + SECOND + self.release_bound() + self.max_driver_delay()
     }
 
     /// The maximum time for which a driver is descheduled.
@@ -421,7 +402,7 @@ impl World {
         self.unpark(session);
         let slot = &mut self.slots[session];
         slot.is_in_driver = true;
-        slot.session.handle().enable_remote_wake(Some(super::wire::host_waker(session, &self.actions)));
+        slot.session.handle().enable_remote_wake(Some(host_waker(session, &self.actions)));
     }
 
     /// Until when the thread of a client's driver, or the whole client, did not run.
@@ -457,120 +438,6 @@ impl World {
         }
     }
 
-    fn record_lease_event(&mut self, op: usize, event: &LeaseEvent) {
-        let record = self.leases.records.get_mut(&op).unwrap();
-        let client = self.workers[record.worker].client;
-        match *event {
-            LeaseEvent::ExtensionAttempt { was_extended, began } => {
-                record.is_extending = false;
-                let ends = [record.abandoned_at, record.released_at.map(|(shown, _)| shown)];
-                let end = ends.into_iter().flatten().min();
-                self.history.extensions += u64::from(was_extended);
-                self.hash_result(&(op, was_extended));
-                self.log(|| format!("op {op}: lease extension requested, granted {was_extended}"));
-                if end.is_some_and(|end| began > end) {
-                    self.violation(
-                        Violation::ExtendedAfterRelease,
-                        &format!("op {op}: an extension began after the lease was given up"),
-                    );
-                }
-                if !was_extended && end.is_none() {
-                    self.check_failed_extension(op, client, began);
-                }
-            }
-            LeaseEvent::Lost(reason) => {
-                self.history.losses += 1;
-                self.log(|| format!("op {op}: LOST, {reason:?}"));
-                // A loss that only the release detects is reported with its replies. The holder has stopped by then.
-                if self.was_released_earlier(op) {
-                    self.check_alarm(op, reason);
-                } else {
-                    self.check_notified(op);
-                }
-            }
-        }
-    }
-
-    /// Checks that the release of a lease had a reason to report its loss.
-    fn check_alarm(&mut self, op: usize, reason: Reason) {
-        let LeaseRecord { lease, released_at, .. } = &self.leases.records[&op];
-        let left = lease.with(|state| state.expires_at()).since(released_at.unwrap().0);
-        let was_deleted = self.was_deleted(&lease.lock_state().resources, &lease.lock_state().key);
-        if !left.is_zero() && !was_deleted && self.plan.violated_assumption.is_none() {
-            self.violation(Violation::FalseAlarm, &format!("op {op}: {reason:?}, with {left:?} of validity left"));
-        }
-    }
-
-    /// Checks that an extension that began at this time, and failed, had a reason.
-    fn check_failed_extension(&mut self, op: usize, client: usize, began: Instant) {
-        let lease = Arc::clone(&self.leases.records[&op].lease);
-        let (ttl, lost_at, lock_state) =
-            (lease.with(|state| state.ttl()), lease.with(|state| state.lost_at()), lease.lock_state());
-        let enough = 16 * self.plan.longest_delay();
-        let asked = lease.with(|state| state.capped(began, self.leases.records[&op].shortest_ttl));
-        let had_time = asked.ms * MS / 2 > enough && began.after(Duration::from_nanos(enough)) < lost_at;
-        let was_paused = self.clients[client].total_paused > 0 || self.clients[client].paused_at > 0;
-        let is_late = self.max_driver_delay() > 0 || self.plan.late_per_mille > 0 || self.plan.blocked_extensions > 0.0;
-        let since = self.now().saturating_sub(ttl.ms * MS);
-        let has_it = |master: &usize| {
-            let has =
-                |resource: &Vec<u8>| self.has_had(*master, resource, &lock_state.key, self.true_time(client, began));
-            lock_state.resources.iter().all(has) && self.was_healthy(client, *master, since)
-        };
-        let having = (0..self.nodes.len()).filter(has_it).count();
-        let is_healthy = having >= quorum::majority(self.nodes.len()) && self.plan.violated_assumption.is_none();
-        if is_healthy && had_time && !was_paused && !is_late {
-            self.violation(
-                Violation::NotExtended,
-                &format!("op {op}: {having} masters have the lock, and it was not extended"),
-            );
-        }
-    }
-
-    /// Checks that the holder of a renewed lease is notified of a loss before the lease expires.
-    pub fn check_notified(&mut self, op: usize) {
-        let Some(LeaseRecord { lease, worker, is_renewed: true, .. }) = self.leases.records.get(&op) else { return };
-        let client = self.workers[*worker].client;
-        let expires_at = lease.with(|state| state.expires_at());
-        let driver_resumes_at = self.clients[client].paused_until.max(self.leases.drivers[client].descheduled_until);
-        // No timer fires while the machine is suspended. A wait ends within a second after that.
-        let asleep = if self.plan.has_suspends() { SECOND } else { 0 };
-        let is_excused = driver_resumes_at + asleep >= self.true_time(client, expires_at);
-        let late = self.local_time(client).since(expires_at);
-        if self.local_time(client) >= expires_at && !is_excused {
-            self.violation(Violation::LateLossNotification, &format!("op {op}: {late:?} after expiry"));
-        }
-    }
-
-    /// Whether the holder was notified of the expiry. Only relevant for renewed leases.
-    pub fn was_notified(&self, op: usize) -> bool {
-        self.leases
-            .records
-            .get(&op)
-            .is_none_or(|record| !record.is_renewed || record.lease.with(|state| state.has_ended()))
-    }
-
-    fn record_released(&mut self) {
-        let now = self.now();
-        for op in std::mem::take(&mut self.leases.held) {
-            let record = &self.leases.records[&op];
-            if record.lease.with(|state| state.has_release_begun()) {
-                let shown = self.local_time(self.workers[record.worker].client);
-                self.leases.records.get_mut(&op).unwrap().released_at = Some((shown, now));
-            } else {
-                self.leases.held.push(op);
-            }
-        }
-    }
-
-    /// The release of a plain lock begins.
-    pub fn record_plain_release(&mut self, op: usize) {
-        self.history.ops[op].is_released_by_key = true;
-        let (record, now) = (&self.leases.records[&op], self.now());
-        let shown = self.local_time(self.workers[record.worker].client);
-        self.leases.records.get_mut(&op).unwrap().released_at.get_or_insert((shown, now));
-    }
-
     fn end_releases(&mut self, session: usize) {
         let ended = |(index, release): (usize, &mut DriverRelease)| {
             (release.session == session).then(|| release.result.try_recv().ok()).flatten().map(|result| (index, result))
@@ -592,136 +459,6 @@ impl World {
             }
         }
     }
-
-    /// Records that the holder is releasing a lease.
-    pub fn record_lease_release(&mut self, op: usize) {
-        let lock_state = self.leases.records[&op].lease.lock_state();
-        let has_it = |node: &&Node| lock_state.resources.iter().all(|name| node.master.has(name, &lock_state.key));
-        let is_gone = self.nodes.iter().filter(has_it).count() < quorum::majority(self.nodes.len());
-        self.leases.records.get_mut(&op).unwrap().was_gone = Some(is_gone);
-    }
-
-    /// Handles the completed release of a lease.
-    pub fn end_lease(&mut self, op: usize, key: &[u8], replies: &[ReleaseReply], driver_delay_before: Nanos) {
-        if self.leases.records[&op].was_gone.is_some() {
-            self.check_release_time(op);
-        }
-        let (record, Op { client, began, .. }) = (&self.leases.records[&op], &self.history.ops[op]);
-        let is_heard = (0..self.nodes.len()).all(|master| self.was_healthy(*client, master, *began));
-        let is_in_time = self.local_time(*client) < record.lease.with(|state| state.expires_at());
-        if record.was_gone == Some(true) && is_heard && is_in_time && record.lease.with(|state| state.loss()).is_none()
-        {
-            self.violation(
-                Violation::SilentLoss,
-                &format!("op {op}: no quorum had the lock, but no loss was reported"),
-            );
-        }
-        let late = self.total_driver_delay(self.history.ops[op].client) - driver_delay_before;
-        self.history.allow(op, late);
-        self.record_unlocked(op, key, replies);
-    }
-
-    /// The engine wrote a request to extend a lock.
-    pub fn record_extending(&mut self, conn: usize, key: &[u8]) {
-        let Some(&op) = self.leases.ops.get(key) else { return };
-        let is_over = self.was_released_earlier(op);
-        let record = self.leases.records.get_mut(&op).unwrap();
-        if !std::mem::replace(&mut record.is_extending, true) {
-            self.record_change(op);
-        }
-        if is_over && !self.may_delay_writes(conn) {
-            self.violation(
-                Violation::ExtendedAfterRelease,
-                &format!("op {op} is extended on connection {conn} after its release"),
-            );
-        }
-    }
-
-    /// Whether the release of a lock has begun.
-    pub fn is_being_released(&self, op: usize) -> bool {
-        self.leases.records.get(&op).is_some_and(|record| record.released_at.is_some())
-    }
-
-    /// Whether the release of a lease had begun before this moment.
-    pub fn was_released_earlier(&self, op: usize) -> bool {
-        let released_at = self.leases.records.get(&op).and_then(|record| record.released_at);
-        released_at.is_some_and(|(_, at)| at < self.now())
-    }
-
-    /// Whether a backfill `SET` is allowed. Masters that lack the lock may receive it until it is released or expires
-    /// by the client's clock.
-    pub fn may_backfill(&self, op: usize) -> bool {
-        let Some(record) = self.leases.records.get(&op) else { return false };
-        let client = self.workers[record.worker].client;
-        self.local_time(client) < record.lease.with(|state| state.expires_at()) || self.is_just_extended(op, client)
-    }
-
-    /// The maximum TTL of a backfill, in milliseconds: the remaining validity, plus drift, rounding and one exchange.
-    /// The exchange allows for resending an uncached script.
-    pub fn max_backfill_ttl_ms(&self, op: usize) -> u64 {
-        let LeaseRecord { lease, worker, is_extending, .. } = &self.leases.records[&op];
-        let client = self.workers[*worker].client;
-        let paused = self.clients[client].total_paused > 0 || self.clients[client].paused_at > 0;
-        // The thread that runs repairs does not know yet of an extension that begins at the same moment.
-        let is_late =
-            paused || self.max_driver_delay() > 0 || self.plan.late_per_mille > 0 || self.begins_to_extend(op);
-        if self.is_just_extended(op, client) || is_late {
-            return u64::MAX;
-        }
-        // A renewal with a quorum may still wait for connecting masters before it updates the lease.
-        let renewed_until = lease.lock_state().status().valid_until.filter(|_| *is_extending).unwrap_or_default();
-        let left = lease.with(|state| state.expires_at()).max(renewed_until).since(self.local_time(client));
-        // The lock may have been queued for repair since before an extension to a shorter TTL. It then has the drift of
-        // the longer one.
-        let longest = self.history.ttl_ms(op).max(self.plan.longest_ttl_ms());
-        u64::try_from(left.as_millis()).unwrap() + drift_ms(longest) + 4 * self.plan.longest_delay() / MS + 3
-    }
-
-    /// Whether this release undoes the `SET` of an extension that restored a lock, and the lock is still held. Another
-    /// release follows when the lock is given up.
-    pub fn undoes_backfill(&self, conn: usize, resource: &[u8], key: &[u8]) -> bool {
-        let record = self.leases.ops.get(key).map(|op| &self.leases.records[op]);
-        let is_held = record.is_some_and(|record| !record.lease.with(|state| state.has_release_begun()));
-        is_held && self.conns[conn].set.iter().any(|(name, set)| name == resource && set == key)
-    }
-
-    /// A lease has reached `max_hold`.
-    pub fn check_max_hold(&mut self, op: usize) {
-        let LeaseRecord { lease, worker, .. } = &self.leases.records[&op];
-        let (lease, client) = (Arc::clone(lease), self.workers[*worker].client);
-        let left = lease.with(|state| state.remaining(self.local_time(client)));
-        if left > Duration::ZERO {
-            self.violation(Violation::MaxHoldExceeded, &format!("op {op}: {left:?} are left of its lease"));
-        }
-        // The holder may still extend the lease explicitly.
-        let at = self.now() + self.lease_bound() + 12 * self.plan.longest_delay();
-        let driver_delay_before = self.total_driver_delay(client);
-        self.schedule(at, Event::CheckMaxHoldReleased { op, driver_delay_before });
-    }
-
-    /// Checks that reachable masters no longer have the lock, unless the driver was descheduled.
-    pub fn check_max_hold_released(&mut self, op: usize, driver_delay_before: Nanos) {
-        let LeaseRecord { lease, worker, .. } = &self.leases.records[&op];
-        let (key, client) = (lease.lock_state().key.clone(), self.workers[*worker].client);
-        let at = self.clients[client].paused_until + self.lease_bound() + 12 * self.plan.longest_delay();
-        if self.now() < at {
-            return self.schedule(at, Event::CheckMaxHoldReleased { op, driver_delay_before });
-        }
-        if self.total_driver_delay(client) == driver_delay_before {
-            self.check_key_gone(&key);
-        }
-    }
-
-    /// Whether a lock is renewed, or is being extended explicitly.
-    pub fn is_extended(&self, op: usize) -> bool {
-        self.leases.records.get(&op).is_some_and(|record| record.is_renewed)
-            || self.extensions.iter().any(|each| each.op == op)
-    }
-
-    /// Whether the driver was descheduled while releasing the lease.
-    pub fn was_released_late(&self, op: usize) -> bool {
-        self.leases.records.get(&op).is_some_and(|record| record.is_released_late)
-    }
 }
 
 /// The real thread notices longer delays than this, as in `host::driver`.
@@ -734,13 +471,13 @@ pub const fn drift_ms(ttl_ms: u64) -> u64 {
 
 /// Returns the lock value of an extension request.
 pub fn parse_extend(request: &Command) -> Option<&[u8]> {
-    if let Some(call) = readers::ReadLockCall::of(request) {
+    if let Some(call) = ReadLockCall::of(request) {
         return (call.action == b"renew").then_some(call.key);
     }
     let words: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
     match *words {
         [b"EVAL" | b"EVALSHA", text, b"1", _, key, _]
-            if text != SHORTEN.as_bytes() && text != queue::SCRIPT.as_bytes() =>
+            if text != SHORTEN.as_bytes() && text != redlock::wire::queue::SCRIPT.as_bytes() =>
         {
             Some(key)
         }

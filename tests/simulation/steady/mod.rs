@@ -4,6 +4,8 @@
 //! the two runs of a seed: no client starves, throughput holds up, and the cost per acquisition stays bounded. In
 //! addition, the first client holds a lease on another lock, which must survive the fault.
 
+mod network;
+
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
@@ -23,10 +25,10 @@ use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum::majority;
 use tokio::sync::oneshot;
 
-use super::acquire::acquire;
-use super::plan::log_uniform;
-use super::steady_network::Network;
-use super::time::{MS, Nanos, SECOND, as_nanos};
+use crate::simulation::acquire::acquire;
+use crate::simulation::plan::log_uniform;
+use crate::simulation::steady::network::Network;
+use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 
 /// When the fault is present, unless it is a short one.
 const FAULT: Range<Nanos> = SECOND..6 * SECOND;

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use redlock::wire::script::{EXTEND, SHORTEN, UNLOCK, UNTRACK};
 use redlock::wire::shared::MARKER;
 
-use super::fencing::Script;
-use super::queue_script::{self, Queue};
-use super::readers;
-use super::resp::{Command, Protocol, bulk, integer};
-use super::time::{Clock, MS, Nanos, SECOND};
+use crate::simulation::server::fence_script::Script;
+use crate::simulation::server::queue_script::{Queue, QueueCall};
+use crate::simulation::server::read_lock_script::ReadLockCall;
+use crate::simulation::server::resp::{Command, Protocol, bulk, integer};
+use crate::simulation::time::{Clock, MS, Nanos, SECOND};
 
 pub const OOM: &[u8] = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n";
 const NOPERM: &[u8] = b"-NOPERM User caller has no permissions to run the 'client|tracking' command\r\n";
@@ -255,10 +255,10 @@ impl Master {
         for word in &words {
             self.expire_key(word);
         }
-        if let Some(call) = readers::ReadLockCall::of(request) {
+        if let Some(call) = ReadLockCall::of(request) {
             return self.run_read_lock_script(&call, *protocol);
         }
-        if let Some(call) = queue_script::QueueCall::of(request) {
+        if let Some(call) = QueueCall::of(request) {
             return (self.run_queue_script(&call), CommandEffect::Other);
         }
         match *words.as_slice() {

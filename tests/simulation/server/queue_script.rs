@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use redlock::wire::queue::{SCRIPT, wake_key};
 
-use super::master::{Master, OOM, number};
-use super::resp::{Command, integer};
+use crate::simulation::server::master::{Master, OOM, number};
+use crate::simulation::server::resp::{Command, integer};
 
 const TTL_MS: u64 = 1000;
 const WAKE_KEY_TTL_MS: u64 = 5000;
@@ -151,9 +151,9 @@ mod tests {
     use redis::{Arg, Value, cmd};
     use redlock::wire::queue::{Action, ticket};
 
-    use super::super::master::Kind;
-    use super::super::time::{Clock, MS, SECOND};
     use super::*;
+    use crate::simulation::server::master::Kind;
+    use crate::simulation::time::{Clock, MS, SECOND};
 
     /// Runs the script on virtual time, since the queue's TTL is its only clock. The last argument is that TTL, or 0 if
     /// the queue has expired. Replies with the script's reply, the keys that it woke, and the tickets in order.

@@ -3,14 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
-use redlock::engine::request::Retry;
+use redlock::engine::request::{Retry, Role};
 use redlock::timing::{MAX_POLL_DELAY, TICKET_REFRESH_INTERVAL};
 
-use super::oracle::{Op, Violation};
-use super::plan::MAX_PUSH_DELAY;
-use super::queue_script::QueueCall;
-use super::time::{MS, Nanos, SECOND, as_nanos};
-use super::world::{Event, World};
+use crate::simulation::checks::Violation;
+use crate::simulation::checks::history::Op;
+use crate::simulation::plan::MAX_PUSH_DELAY;
+use crate::simulation::server::queue_script::QueueCall;
+use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
+use crate::simulation::world::{Event, World};
 
 /// When each ticket was first refreshed, and how often since.
 pub type Refreshes = BTreeMap<Vec<u8>, (Nanos, u64)>;
@@ -195,12 +196,38 @@ impl World {
     }
 
     /// Whether the call never queues, or may have left the queue at its timeout.
-    pub fn may_be_outside_queue(&self, op: &Op) -> bool {
+    fn may_be_outside_queue(&self, op: &Op) -> bool {
         let waited = self.clients[op.client].clock.monotonic() - op.began_local;
         let allowed = match op.retry {
             Retry::Never | Retry::Count(_) => 0,
             Retry::Until(timeout) => as_nanos(timeout),
         };
         waited + 24 * self.plan.longest_delay() + SECOND / 100 > allowed
+    }
+}
+
+impl World {
+    /// Checks that a reader whose first attempt succeeded did not bypass a waiting writer.
+    pub fn check_gate(&mut self, op: usize) {
+        let reader = &self.history.ops[op];
+        let is_undisturbed =
+            self.is_ideal(reader.ttl_ms) && self.max_driver_delay() == 0 && self.plan.blocked_extensions == 0.0;
+        if reader.role != Some(Role::Reader) || reader.keys.len() > 1 || !is_undisturbed {
+            return;
+        }
+        // A writer needs some time to close the gate. While others wait, the gate may be theirs.
+        let to_close =
+            24 * self.plan.longest_delay() + MAX_PUSH_DELAY + 1600 * MS * u64::from(!self.plan.always_notifies());
+        let since = reader.began.saturating_sub(to_close + 500 * MS);
+        let rivals = || self.history.ops.iter().filter(|other| other.overlaps(&reader.wanted));
+        let is_alone = |writer: &Op| {
+            let has_waited = |other: &&Op| other.wait.end > since && other.wait.end > other.wait.start + to_close / 10;
+            let may_be_ahead = |other: &&Op| other.role != Some(Role::Reader) || other.began < since;
+            rivals().filter(has_waited).filter(may_be_ahead).all(|other| std::ptr::eq(other, writer))
+        };
+        let waits = |writer: &&Op| writer.is_waiting && writer.began < since && !self.may_be_outside_queue(writer);
+        if rivals().filter(waits).any(|writer| writer.role == Some(Role::Writer) && is_alone(writer)) {
+            self.violation(Violation::WriterStarves, &format!("op {op} bypassed a waiting writer"));
+        }
     }
 }

@@ -17,48 +17,47 @@ use redlock::timing::REPLY_TIMEOUT;
 use redlock::wire::script::Extension;
 use tokio::sync::oneshot;
 
-use super::leases::drift_ms;
-use super::oracle::{Violation, is_mismatched_reply};
-use super::plan::{Sharing, log_uniform};
-use super::time::{MS, Nanos, SECOND, as_nanos};
-use super::worker::Activity;
-use super::world::{Event, World};
+use crate::simulation::client::driver::drift_ms;
+use crate::simulation::client::worker::Activity;
+use crate::simulation::plan::{Sharing, log_uniform};
+use crate::simulation::time::{MS, Nanos, as_nanos};
+use crate::simulation::world::{Event, World};
 
 /// A held lock, and the state of its holder.
 pub struct Hold {
     pub op: usize,
     pub lease: Arc<SharedLease>,
     /// Whether the driver renews the lock.
-    renews: bool,
+    pub renews: bool,
     /// Whether the lock was extended as a plain lock instead of a lease. If so, it is also released as one.
     pub is_plain: bool,
     /// Whether to release the lock as soon as the extension completes.
-    is_release_due: bool,
+    pub is_release_due: bool,
     /// When the holder next checks for expiry. `None` once the holder has seen the lock expire.
-    expiry_check_at: Option<Nanos>,
+    pub expiry_check_at: Option<Nanos>,
 }
 
 /// An explicit extension in progress.
 pub struct PendingExtension {
-    worker: usize,
+    pub worker: usize,
     pub op: usize,
-    ttl: Ttl,
-    session: usize,
-    lock_state: Arc<LockState>,
-    is_renewed: bool,
+    pub ttl: Ttl,
+    pub session: usize,
+    pub lock_state: Arc<LockState>,
+    pub is_renewed: bool,
     pub valid_until: Option<Instant>,
     /// How long the caller is blocked from reading replies, while the driver keeps running.
-    blocked: Nanos,
-    began_local: Nanos,
-    began_shown: Instant,
-    paused_before: Nanos,
-    driver_delay_before: Nanos,
-    held_at_start: usize,
+    pub blocked: Nanos,
+    pub began_local: Nanos,
+    pub began_shown: Instant,
+    pub paused_before: Nanos,
+    pub driver_delay_before: Nanos,
+    pub held_at_start: usize,
     /// Which masters had executed the `SET` at the start. On the others, it may have been in flight.
-    set_at_start: Vec<bool>,
-    began: Nanos,
+    pub set_at_start: Vec<bool>,
+    pub began: Nanos,
     /// The masters that lacked the lock at the start, despite having been healthy for a while.
-    masters_without_lock: Vec<usize>,
+    pub masters_without_lock: Vec<usize>,
     result: oneshot::Receiver<ExtensionResult>,
 }
 
@@ -111,7 +110,7 @@ impl World {
         }
     }
 
-    fn when_over(&self, worker: usize, expires_at: Instant) -> Nanos {
+    pub fn when_over(&self, worker: usize, expires_at: Instant) -> Nanos {
         let shown = Nanos::try_from(expires_at.since_zero().as_nanos()).unwrap();
         self.clients[self.workers[worker].client].clock.when_reads(shown)
     }
@@ -138,17 +137,6 @@ impl World {
             }
         }
         self.workers[worker].activity = activity;
-    }
-
-    /// Checks that a holder learns within a second that its lock has expired.
-    fn check_slept(&mut self, worker: usize, hold: &Hold) {
-        let client = &self.clients[self.workers[worker].client];
-        let expires_at = hold.lease.with(|state| state.expires_at());
-        let due = self.when_over(worker, expires_at).max(client.paused_at);
-        let late = self.now().saturating_sub(due);
-        if hold.expiry_check_at.is_some() && late > SECOND + MS {
-            self.violation(Violation::ExpiryUnnoticed, &format!("op {} had expired {} ms before", hold.op, late / MS));
-        }
     }
 
     fn extend_after(&mut self, worker: usize, op: usize, pause: Nanos) {
@@ -340,86 +328,5 @@ impl World {
             *state = Lease::new(extension.ttl, extended.expires_at.max(state.expires_at()));
         });
         self.add_holder(op, &hold.lease);
-    }
-
-    /// Whether an extension of the lock begins at this moment.
-    pub fn begins_to_extend(&self, op: usize) -> bool {
-        self.extensions.iter().any(|extension| extension.op == op && extension.began == self.now())
-    }
-
-    /// Whether a quorum has extended the lock in time, although its holder does not know yet.
-    pub fn is_just_extended(&self, op: usize, client: usize) -> bool {
-        let (now, quorum) = (self.local_time(client), quorum::majority(self.nodes.len()));
-        self.extensions.iter().filter(|extension| extension.op == op).any(|extension| {
-            let (lock_state, began) = (&extension.lock_state, extension.began_shown);
-            extension.valid_until.is_some_and(|until| began < until)
-                && now < extension.ttl.expires_at(began)
-                && self.masters_with(&lock_state.resources, &lock_state.key) >= quorum
-        })
-    }
-
-    /// Checks that a quorum had the lock before it was extended.
-    fn check_held(&mut self, extension: &PendingExtension) {
-        let PendingExtension { op, held_at_start, .. } = *extension;
-        let is_set = self.masters_set(op, &extension.lock_state.key);
-        let arrived = extension.set_at_start.iter().zip(is_set).filter(|&(&before, now)| now && !before).count();
-        let is_revived = held_at_start + arrived < quorum::majority(self.nodes.len());
-        if is_revived && !extension.is_renewed && self.plan.violated_assumption.is_none() {
-            self.violation(Violation::Revived, &format!("op {op} was on {held_at_start} masters and is extended"));
-        }
-    }
-
-    fn check_answers(&mut self, extension: &PendingExtension, replies: &[ExtendReply]) {
-        for (master, reply) in replies.iter().enumerate() {
-            let facts = self.facts_of(extension.op, &extension.lock_state.key, master);
-            let is_true = match reply {
-                Ok(Extension::Extended) => facts.iter().all(|facts| facts.extended),
-                Ok(Extension::Taken) => facts.iter().any(|facts| facts.taken),
-                Ok(Extension::Absent) => facts.iter().any(|facts| facts.not_there),
-                Err(error) => !is_mismatched_reply(error),
-            };
-            if !is_true {
-                let what = format!("master {master}: wrong extension result {reply:?}: {facts:?}");
-                self.violation(Violation::WrongReply, &what);
-            }
-        }
-    }
-
-    /// Returns the masters that have a different lock value or none, and can report that: they are healthy, and the
-    /// client knows it.
-    fn masters_that_lost(&self, client: usize, lock_state: &LockState) -> Vec<usize> {
-        let has = |master: usize, resource: &Vec<u8>| self.nodes[master].master.has(resource, &lock_state.key);
-        let lost = |&master: &usize| !lock_state.resources.iter().all(|resource| has(master, resource));
-        let is_known = |master: usize| self.clients[client].healths[master].1.is_healthy();
-        let reached = |&master: &usize| is_known(master) && self.was_healthy(client, master, self.now());
-        (0..self.nodes.len()).filter(lost).filter(reached).collect()
-    }
-
-    /// Checks that an extension reports a loss if enough masters can confirm the loss in time.
-    fn check_heard(&mut self, extension: &PendingExtension, was_heard: bool, how: &str) {
-        let PendingExtension { op, ttl, worker, began, .. } = *extension;
-        let client = self.workers[worker].client;
-        let needed = self.nodes.len() - quorum::majority(self.nodes.len()) + 1;
-        let enough = 16 * self.plan.longest_delay();
-        let had_time =
-            ttl.ms * MS / 2 > enough && self.plan.timeouts_cover_latency() && !self.plan.has_small_send_buffer();
-        let until = extension.valid_until.map_or(Duration::MAX, Instant::since_zero);
-        let in_time = until.saturating_sub(Duration::from_nanos(enough)) > extension.began_shown.since_zero();
-        let untroubled = |&&master: &&usize| self.faulty_until[client][master] < began;
-        let could = extension.masters_without_lock.iter().filter(untroubled).count();
-        let paused = self.clients[client].total_paused > extension.paused_before || self.is_paused(client);
-        // After a release, the extension contacts no more masters. The release may also delete the key before the
-        // extension arrives.
-        let goes_on = !extension.lock_state.status().is_releasing() && !self.is_being_released(op);
-        let counts = had_time
-            && in_time
-            && !paused
-            && goes_on
-            && !extension.is_renewed
-            && self.plan.violated_assumption.is_none();
-        if counts && could >= needed && !was_heard {
-            let what = format!("op {op}: {could} masters had lost the lock, but the result is {how}");
-            self.violation(Violation::ExtendMissedLoss, &what);
-        }
     }
 }

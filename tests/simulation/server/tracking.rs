@@ -3,10 +3,10 @@
 
 use rand::RngExt;
 
-use super::plan::{MAX_PUSH_DELAY, log_uniform};
-use super::resp::{Command, invalidate};
-use super::time::MS;
-use super::world::{Event, World};
+use crate::simulation::plan::{MAX_PUSH_DELAY, log_uniform};
+use crate::simulation::server::resp::{Command, invalidate};
+use crate::simulation::time::MS;
+use crate::simulation::world::{Event, World};
 
 impl World {
     /// Registers a tracked read, so that the connection is notified of the key's next change.

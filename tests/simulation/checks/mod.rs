@@ -1,0 +1,129 @@
+//! The checkers, which compare what the callers observed with the true time and with what the masters did.
+
+pub mod bounds;
+pub mod cleanup;
+pub mod history;
+pub mod leases;
+pub mod liveness;
+pub mod queue;
+pub mod replies;
+pub mod safety;
+
+/// The invariants.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Violation {
+    /// Two clients never hold the same lock at the same time, each within the validity on its own clock, unless both are
+    /// readers.
+    TwoHolders,
+    /// While a lock is valid for its holder, a quorum of masters has it.
+    NoQuorum,
+    /// After a release or a failed attempt, the key is gone from every reachable master.
+    KeyLeaked,
+    /// After a failed attempt, each `SET` is followed by its release on the same connection.
+    SetNotRolledBack,
+    /// While a `SET` is outstanding, its release is not sent over another connection.
+    ReleaseOvertookSet,
+    /// No key outlives its TTL.
+    Outlived,
+    /// A master that gets a lock later than the others does not keep it longer.
+    BackfillTtlTooLong,
+    /// No call takes longer than its attempts, their releases and the retry delays allow.
+    DeadlineExceeded,
+    /// After a round is decided, nothing but its release is sent.
+    SetAfterDecision,
+    /// Each vote, and each release result, matches what the master actually did.
+    WrongReply,
+    /// Without faults or contention, the first attempt succeeds, in one round trip if the connections are open.
+    SlowUncontendedAcquire,
+    /// Each fencing token is greater than all earlier tokens of the same lock.
+    TokenOrder,
+    /// An extension never revives a lock that has expired, or that a quorum no longer has.
+    Revived,
+    /// The validity reported to a caller is accurate at that moment.
+    ValidityOverstated,
+    /// Callers that share a session and wait for the same lock are served in arrival order.
+    OutOfTurn,
+    /// A waiting client acquires a free lock within one second plus a retry delay.
+    MissedWakeup,
+    /// A waiting client only retries after a change, or when its retry delay has elapsed.
+    RetryStorm,
+    /// While the queue is not advancing, a waiter backs off exponentially and ignores other waiters' refreshes.
+    RefreshWithoutBackoff,
+    /// A client that no longer waits leaves the queue.
+    StillQueued,
+    /// No call fails for lack of a quorum while a healthy quorum exists that was not contacted.
+    QuorumNotContacted,
+    /// If an extension fails because too many masters have lost the lock, and they are able to report that, the caller
+    /// is notified of the loss.
+    ExtendMissedLoss,
+    /// However high the latency, a caller with enough attempts and time acquires the lock.
+    NoProgressAtHighLatency,
+    /// After the release of a lease has begun, it is not extended. After the holder has dropped it, no extension
+    /// begins.
+    ExtendedAfterRelease,
+    /// The holder of a renewed lease is notified of a loss before the lease expires.
+    LateLossNotification,
+    /// A lease with `max_hold` expires on time, after which its key is gone from every reachable master.
+    MaxHoldExceeded,
+    /// A lock is on every master that has been reachable for about a second, unless another client holds it there.
+    BackfillMissing,
+    /// A release does not wait for any single master if it can be sent to all and a healthy, low-latency quorum exists.
+    ReleaseBlockedByMinority,
+    /// A holder learns within a second that its lock has expired, even if the machine was suspended.
+    ExpiryUnnoticed,
+    /// A lease is extended if a healthy quorum has it.
+    NotExtended,
+    /// Without faults, a free lock with waiters is acquired within a few round trips, whatever their timeouts.
+    FreeLockIdle,
+    /// Without faults, a quorum keeps a released lock until its `min_hold` has elapsed.
+    MinHoldIgnored,
+    /// Without faults, no new reader gets the lock while a writer waits for it.
+    WriterStarves,
+    /// Under tolerated faults, a lease whose release begins within its validity is not reported lost.
+    FalseAlarm,
+    /// The release of a lease returns within a second, or within the masters' own timeout if that is longer.
+    SlowRelease,
+    /// If no quorum has a lease when it is released, and all masters are reachable, the release reports the loss.
+    SilentLoss,
+}
+
+#[cfg(feature = "mutants")]
+impl Violation {
+    pub const ALL: [Self; 35] = [
+        Self::TwoHolders,
+        Self::NoQuorum,
+        Self::KeyLeaked,
+        Self::SetNotRolledBack,
+        Self::ReleaseOvertookSet,
+        Self::Outlived,
+        Self::BackfillTtlTooLong,
+        Self::DeadlineExceeded,
+        Self::SetAfterDecision,
+        Self::WrongReply,
+        Self::SlowUncontendedAcquire,
+        Self::TokenOrder,
+        Self::Revived,
+        Self::ValidityOverstated,
+        Self::OutOfTurn,
+        Self::MissedWakeup,
+        Self::RetryStorm,
+        Self::RefreshWithoutBackoff,
+        Self::StillQueued,
+        Self::QuorumNotContacted,
+        Self::ExtendMissedLoss,
+        Self::NoProgressAtHighLatency,
+        Self::ExtendedAfterRelease,
+        Self::LateLossNotification,
+        Self::MaxHoldExceeded,
+        Self::ReleaseBlockedByMinority,
+        Self::BackfillMissing,
+        Self::ExpiryUnnoticed,
+        Self::NotExtended,
+        Self::FreeLockIdle,
+        Self::MinHoldIgnored,
+        Self::WriterStarves,
+        Self::FalseAlarm,
+        Self::SlowRelease,
+        Self::SilentLoss,
+    ];
+}

@@ -1,0 +1,5 @@
+//! The simulated client processes, which call the real engine.
+
+pub mod driver;
+pub mod holder;
+pub mod worker;
