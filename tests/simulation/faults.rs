@@ -1,9 +1,13 @@
 //! The faults, how often each is drawn, and how each is injected.
+//!
+//! The liveness and cleanup checks must know when a master is not healthy. A fault therefore calls `mark_faulty` or
+//! `mark_master_faulty` with the time at which it ends, and sets `Conn::is_faulty` on each connection that it breaks.
 
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::simulation::plan::{Plan, log_uniform, resource_names};
+use crate::simulation::network::Packet;
+use crate::simulation::plan::{Plan, log_uniform, one_of, resource_names};
 use crate::simulation::steps_wall_clock;
 use crate::simulation::time::{FOREVER, MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
@@ -59,23 +63,27 @@ pub enum ViolatedAssumption {
 }
 
 /// The maximum time for which the host waits before reading the clock again.
-const MAX_WAIT: Nanos = SECOND;
+pub const MAX_WAIT: Nanos = SECOND;
 
 impl Plan {
+    /// Draws late packets, tolerated faults, and steps of the clients' wall clocks.
     pub fn draw_faults(&mut self, random: &mut StdRng) {
+        self.late_per_mille = one_of(random, &[0, 0, 1, 10]);
         for _ in 0..random.random_range(0..=12) {
             let at = random.random_range(0..self.end);
             let fault = self.draw_fault(random);
             self.faults.push((at, fault));
         }
         for _ in 0..8 {
-            let (at, client) = (random.random_range(0..self.end), random.random_range(0..self.clients.len()));
+            let at = random.random_range(0..self.end);
+            let client = random.random_range(0..self.clients.len());
             self.faults.push((at, Fault::SetWallClock { client, by: wall_clock_step(random) }));
         }
     }
 
     fn draw_fault(&self, random: &mut StdRng) -> Fault {
-        let (client, master) = (random.random_range(0..self.clients.len()), random.random_range(0..self.masters.len()));
+        let client = random.random_range(0..self.clients.len());
+        let master = random.random_range(0..self.masters.len());
         let duration = log_uniform(random, 1, 2000) * MS;
         let loses_data = false;
         match random.random_range(0..19) {
@@ -93,14 +101,16 @@ impl Plan {
 
     /// Makes all masters unresponsive simultaneously, for longer than any caller waits. The run continues afterward.
     pub fn freeze_all_masters(&mut self, random: &mut StdRng) {
-        let (at, duration) = (random.random_range(0..self.end / 2), log_uniform(random, 500, 4000) * MS);
+        let at = random.random_range(0..self.end / 2);
+        let duration = log_uniform(random, 500, 4000) * MS;
         self.faults.extend((0..self.masters.len()).map(|master| (at, Fault::Freeze { master, duration })));
         self.end = self.end.max(at + duration + 4 * SECOND);
         self.operations *= 3;
     }
 
     /// Violates one assumption repeatedly, with no other faults.
-    pub fn violate_assumption(&mut self, random: &mut StdRng) {
+    pub fn violate_assumption(&mut self, assumption: ViolatedAssumption, random: &mut StdRng) {
+        self.violated_assumption = Some(assumption);
         self.ttl_ms = self.ttl_ms.max(500);
         self.end = 10 * SECOND;
         let ttl = self.ttl_ms * MS;
@@ -108,24 +118,23 @@ impl Plan {
             let master = random.random_range(0..self.masters.len());
             let at = random.random_range(0..self.end);
             let client = random.random_range(0..self.clients.len());
-            self.faults.extend(match self.violated_assumption {
-                Some(ViolatedAssumption::DataLoss | ViolatedAssumption::DataLossWithRestartGuard) => {
-                    Some((at, Fault::Kill { master, duration: 5 * MS, loses_data: true }))
+            let fault = match assumption {
+                ViolatedAssumption::DataLoss | ViolatedAssumption::DataLossWithRestartGuard => {
+                    Fault::Kill { master, duration: 5 * MS, loses_data: true }
                 }
-                Some(ViolatedAssumption::DataLossWithDelayedRestart) => {
-                    Some((at, Fault::Kill { master, duration: ttl + ttl / 50, loses_data: true }))
+                ViolatedAssumption::DataLossWithDelayedRestart => {
+                    Fault::Kill { master, duration: ttl + ttl / 50, loses_data: true }
                 }
-                Some(ViolatedAssumption::ClockJumps) => {
-                    Some((at, Fault::ClockJump { master, by: 3600 * SECOND.cast_signed() }))
-                }
-                Some(ViolatedAssumption::PauseAfterCheck) => {
-                    Some((at, Fault::Pause { client, duration: ttl + ttl / 2 }))
-                }
-                _ => None,
-            });
+                ViolatedAssumption::ClockJumps => Fault::ClockJump { master, by: 3600 * SECOND.cast_signed() },
+                ViolatedAssumption::PauseAfterCheck => Fault::Pause { client, duration: ttl + ttl / 2 },
+                ViolatedAssumption::SlowClock => continue,
+            };
+            self.faults.push((at, fault));
         }
-        if self.violated_assumption == Some(ViolatedAssumption::SlowClock) {
-            self.clients.iter_mut().step_by(2).for_each(|client| client.ppm = -50_000);
+        if assumption == ViolatedAssumption::SlowClock {
+            for client in self.clients.iter_mut().step_by(2) {
+                client.ppm = -50_000;
+            }
         }
     }
 }
@@ -138,52 +147,56 @@ fn wall_clock_step(random: &mut StdRng) -> i64 {
 impl World {
     /// Injects one of the plan's faults.
     pub fn inject_fault(&mut self, index: usize) {
-        let (now, fault) = (self.now(), self.plan.faults[index].1.clone());
-        self.history.changes += 1;
+        let now = self.now();
+        let (_, fault) = self.plan.faults[index].clone();
+        self.safety.recheck_quorums();
         self.log(|| format!("FAULT {fault:?}"));
         match fault {
             Fault::Freeze { master, duration } => {
                 self.nodes[master].frozen_until = self.nodes[master].frozen_until.max(now + duration);
                 self.mark_master_faulty(master, now + duration);
+                self.schedule_in(duration, Event::Recover { master });
             }
-            Fault::Kill { master, duration, loses_data } => self.kill(master, duration, loses_data, true),
-            Fault::PowerCut { master, duration, loses_data } => self.kill(master, duration, loses_data, false),
+            Fault::Kill { master, duration, loses_data } => {
+                self.drop_connections(master, Some(&Packet::Reset));
+                self.restart(master, duration, loses_data);
+            }
+            Fault::PowerCut { master, duration, loses_data } => {
+                self.drop_connections(master, None);
+                self.restart(master, duration, loses_data);
+                self.nodes[master].unpowered_until = self.nodes[master].down_until;
+            }
             Fault::Reset { client, master } => self.reset_all(client, master),
             Fault::HalfOpen { client, master } => self.half_open(client, master),
             Fault::Stall { client, master, duration, reset } => self.stall(client, master, duration, reset),
             Fault::Pause { client, duration } => self.pause(client, duration),
             Fault::Crash { client, is_killed } => {
                 self.pause(client, FOREVER);
-                let masters = if is_killed { 0..self.nodes.len() } else { 0..0 };
-                masters.for_each(|master| self.reset_all(client, master));
-            }
-            Fault::Suspend { client, duration } => self.suspend(client, duration),
-            Fault::SetWallClock { client, by } => {
-                self.clients[client].wall.step(by);
-                if steps_wall_clock(self.mutant) {
-                    self.set_wall_clock(client, by);
+                if is_killed {
+                    for master in self.masters() {
+                        self.reset_all(client, master);
+                    }
                 }
             }
+            Fault::Suspend { client, duration } => self.suspend(client, duration),
+            Fault::SetWallClock { client, by } => self.set_wall_clock(client, by),
             Fault::FlushScripts { master } => self.nodes[master].master.flush_scripts(),
             Fault::OutOfMemory { master, duration } => {
                 self.nodes[master].full_until = now + duration;
                 self.nodes[master].master.is_out_of_memory = true;
-                self.schedule(now + duration, Event::Recover { master });
                 self.mark_master_faulty(master, now + duration);
+                self.schedule_in(duration, Event::Recover { master });
             }
             Fault::ClockJump { master, by } => self.nodes[master].master.clock.step(by),
             Fault::Delete => self.delete_locks(),
         }
-        if let Fault::Freeze { master, duration } = fault {
-            self.schedule(now + duration, Event::Recover { master });
-        }
     }
 
-    /// Deletes all locks on the running masters. Holders cannot prevent this, so these locks are no longer checked.
+    /// Deletes all locks on the running masters.
     fn delete_locks(&mut self) {
-        let now = self.now();
+        let running: Vec<_> = self.masters().filter(|&master| self.nodes[master].serves(self.now())).collect();
         for resource in resource_names(self.plan.resources) {
-            for master in (0..self.nodes.len()).filter(|&master| self.nodes[master].serves(now)).collect::<Vec<_>>() {
+            for &master in &running {
                 self.nodes[master].master.delete_key(&resource);
                 self.send_invalidations(master);
             }
@@ -191,26 +204,23 @@ impl World {
         }
     }
 
-    fn kill(&mut self, master: usize, duration: Nanos, loses_data: bool, powered: bool) {
-        let now = self.now();
-        let loading = duration / 8;
+    /// Takes a master down for `duration`. It then loads its data for another eighth of that time.
+    fn restart(&mut self, master: usize, duration: Nanos, loses_data: bool) {
+        let up_at = self.nodes[master].down_until.max(self.now() + duration);
+        let loaded_at = up_at + duration / 8;
         let node = &mut self.nodes[master];
-        node.down_until = node.down_until.max(now + duration);
-        node.loading_until = node.down_until + loading;
-        if !powered {
-            node.unpowered_until = node.down_until;
-        }
+        node.down_until = up_at;
+        node.loading_until = loaded_at;
         if loses_data {
             node.master.lose_data();
         }
         node.master.flush_scripts();
         node.master.restart();
         node.master.loading = true;
-        let (up, loaded) = (node.down_until, node.loading_until);
-        self.drop_connections(master, powered);
-        self.mark_master_faulty(master, loaded);
-        self.schedule(up, Event::Recover { master });
-        self.schedule(loaded, Event::Recover { master });
+
+        self.mark_master_faulty(master, loaded_at);
+        self.schedule(up_at, Event::Recover { master });
+        self.schedule(loaded_at, Event::Recover { master });
     }
 
     /// Executes a master's backlog of commands if it has recovered.
@@ -225,7 +235,8 @@ impl World {
     }
 
     fn pause(&mut self, client: usize, duration: Nanos) {
-        let (now, paused) = (self.now(), self.is_paused(client));
+        let now = self.now();
+        let paused = self.is_paused(client);
         let client_state = &mut self.clients[client];
         if !paused {
             client_state.paused_at = now;
@@ -251,51 +262,56 @@ impl World {
 
     /// Suspends the machine of a client. Nothing reaches it, and its timers stop. Its clock continues.
     fn suspend(&mut self, client: usize, duration: Nanos) {
-        let awake = self.now() + duration;
-        (0..self.nodes.len()).for_each(|master| self.stall(client, master, duration, false));
+        for master in self.masters() {
+            self.stall(client, master, duration, false);
+        }
         self.pause(client, duration);
-        self.clients[client].suspended_until = awake;
+        self.clients[client].suspended_until = self.now() + duration;
         // Everything that is due by then is late by up to one wait.
         self.clients[client].total_paused += MAX_WAIT;
-        for session in (0..self.slots.len()).filter(|&session| self.slots[session].client == client).collect::<Vec<_>>()
-        {
+
+        for session in self.sessions_of(client) {
             if let Some(deadline) = self.slots[session].timer.take() {
-                let at = self.clients[client].clock.when_reads(deadline);
-                let at = self.end_of_wait(at, awake, true);
+                let at = self.end_of_library_wait(self.clients[client].clock.when_reads(deadline), duration);
                 self.schedule(at, Event::Wake { session });
             }
         }
-        let is_wait = |event: &Event| match event {
-            Event::Extend { worker, .. } | Event::CheckExpiry { worker, .. } | Event::Retry { worker, .. } => {
-                Some((*worker, true))
-            }
-            Event::Step { worker } | Event::Cancel { worker, .. } => Some((*worker, false)),
-            _ => None,
-        };
-        let waits = self.queue.iter().filter_map(|(&place, event)| Some((place, is_wait(event)?)));
-        let waits = waits.filter(|&(_, (worker, _))| self.workers[worker].client == client);
-        for (place, (_, is_cut)) in waits.collect::<Vec<_>>() {
-            let event = self.queue.remove(&place).unwrap();
-            let at = self.end_of_wait(place.0, awake, is_cut);
-            self.queue.insert((at, place.1), event);
+        for ((due, sequence), event) in std::mem::take(&mut self.queue) {
+            let is_suspended = |worker: usize| self.workers[worker].client == client;
+            let at = match event {
+                Event::Extend { worker, .. } | Event::CheckExpiry { worker, .. } | Event::Retry { worker, .. }
+                    if is_suspended(worker) =>
+                {
+                    self.end_of_library_wait(due, duration)
+                }
+                // The caller's own code just sleeps.
+                Event::Step { worker } | Event::Cancel { worker, .. } if is_suspended(worker) => due + duration,
+                _ => due,
+            };
+            self.queue.insert((at, sequence), event);
         }
     }
 
-    /// Returns when a task due `at` runs if its machine is suspended from now until `awake`. The library reads the
-    /// clock periodically, but its callers only sleep.
-    fn end_of_wait(&mut self, at: Nanos, awake: Nanos, is_cut: bool) -> Nanos {
-        let left = at.saturating_sub(self.now());
-        if is_cut { at.max(awake + left.min(self.random.random_range(0..MAX_WAIT))) } else { awake + left }
+    /// Returns when the library notices a deadline, if the machine is now suspended for `duration`. The timer stops
+    /// during that time, but the library reads the clock periodically.
+    fn end_of_library_wait(&mut self, due: Nanos, duration: Nanos) -> Nanos {
+        let until_next_reading = due.saturating_sub(self.now()).min(self.random.random_range(0..MAX_WAIT));
+        due.max(self.now() + duration + until_next_reading)
     }
 
     fn wake_sessions(&mut self, client: usize) {
-        self.dirty.extend((0..self.slots.len()).filter(|&session| self.slots[session].client == client));
+        self.runnable.extend(self.sessions_of(client));
     }
 
     fn set_wall_clock(&mut self, client: usize, by: i64) {
-        self.clients[client].clock.step(by);
-        self.slots.iter_mut().filter(|slot| slot.client == client).for_each(|slot| slot.timer = None);
-        self.wake_sessions(client);
+        self.clients[client].wall.step(by);
+        if steps_wall_clock(self.mutant) {
+            self.clients[client].clock.step(by);
+            for session in self.sessions_of(client) {
+                self.slots[session].timer = None;
+            }
+            self.wake_sessions(client);
+        }
     }
 
     /// Records a fault between `master` and all clients until `until`.

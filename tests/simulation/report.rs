@@ -14,11 +14,12 @@ use crate::simulation::runner::{self, Run, Seeds};
 ///
 /// If the seed fails.
 pub fn replay(seed: u64) {
-    let (mutant, violated_assumption) = (mutant_from_environment(), assumption_from_environment());
+    let mutant = mutant_from_environment();
+    let violated_assumption = assumption_from_environment();
     println!("{:#?}", Plan::new(seed, violated_assumption));
     let outcome = runner::one(seed, mutant, violated_assumption, true);
     outcome.trace.iter().for_each(|line| println!("{line}"));
-    println!("hash {:016x}, {} events, {} acquisitions", outcome.hash, outcome.events, outcome.acquisitions);
+    println!("hash {:016x}, {}", outcome.hash, outcome.stats);
     assert!(outcome.violations.is_empty(), "SEED={seed}: {:#?}", outcome.violations);
 }
 
@@ -57,7 +58,7 @@ fn mutant_from_environment() -> Option<Mutant> {
 }
 
 /// How often two clients held the same lock, for each broken assumption.
-pub fn violated_assumption(seeds: Seeds) -> Vec<(Option<ViolatedAssumption>, Run)> {
+pub fn violated_assumptions(seeds: Seeds) -> Vec<(Option<ViolatedAssumption>, Run)> {
     ASSUMPTIONS
         .iter()
         .map(|&(violated_assumption, _)| (violated_assumption, runner::run(seeds, None, violated_assumption)))
@@ -68,16 +69,17 @@ pub fn assumption_table(rows: &[(Option<ViolatedAssumption>, Run)]) -> String {
     let mut table =
         "| Violation | Seeds | With two holders | With tokens out of order |\n|---|---|---|---|\n".to_owned();
     for ((_, name), (_, run)) in ASSUMPTIONS.iter().zip(rows) {
-        let (two, tokens) = (run.two_holders(), run.count(Violation::TokenOrder));
+        let two = run.two_holders();
+        let tokens = run.count(Violation::TokenOrder);
         writeln!(table, "| {name} | {} | {two} | {tokens} |", run.seeds).unwrap();
     }
-    into_docs("broken", &table);
+    write_to_docs("broken", &table);
     table
 }
 
 #[cfg(feature = "mutants")]
 mod mutants {
-    use super::{Mutant, Run, Seeds, Violation, Write, into_docs, runner};
+    use super::{Mutant, Run, Seeds, Write, runner, write_to_docs};
 
     pub fn mutant_from_environment() -> Option<Mutant> {
         super::choice_from_environment("BUG", Mutant::ALL)
@@ -86,21 +88,21 @@ mod mutants {
     /// The results of the seeds with a mutant.
     pub struct Row {
         pub mutant: Mutant,
-        pub with: Run,
+        pub run: Run,
     }
 
     impl Row {
         pub fn found(&self) -> usize {
-            self.with.failures.len()
+            self.run.failures.len()
         }
     }
 
     /// Runs the same seeds with every mutant.
     pub fn mutants(seeds: Seeds) -> Vec<Row> {
         let run_mutant = |&mutant: &Mutant| {
-            let with = runner::run(seeds, Some(mutant), None);
-            println!("{mutant:?}: {with}, first SEED={:?}", with.failures.keys().next());
-            Row { mutant, with }
+            let run = runner::run(seeds, Some(mutant), None);
+            println!("{mutant:?}: {run}, first SEED={:?}", run.failures.keys().next());
+            Row { mutant, run }
         };
         let only = mutant_from_environment();
         Mutant::ALL.iter().filter(|mutant| only.is_none_or(|only| only == **mutant)).map(run_mutant).collect()
@@ -109,17 +111,18 @@ mod mutants {
     pub fn mutant_table(rows: &[Row]) -> String {
         let mut table = "| Mutant | Seeds | Found in | Two holders | Found by |\n|---|---|---|---|---|\n".to_owned();
         for row in rows {
-            let (seeds, two) = (row.with.seeds, row.with.two_holders());
-            writeln!(table, "| {:?} | {seeds} | {} | {two} | {} |", row.mutant, row.found(), rules(&row.with)).unwrap();
+            let seeds = row.run.seeds;
+            let two = row.run.two_holders();
+            writeln!(table, "| {:?} | {seeds} | {} | {two} | {} |", row.mutant, row.found(), list_violations(&row.run))
+                .unwrap();
         }
-        into_docs("mutants", &table);
+        write_to_docs("mutants", &table);
         table
     }
 
-    fn rules(run: &Run) -> String {
-        let counted =
-            Violation::ALL.iter().map(|&violation| (violation, run.count(violation))).filter(|&(_, count)| count > 0);
-        counted.map(|(violation, count)| format!("{violation:?} {count}")).collect::<Vec<_>>().join(", ")
+    fn list_violations(run: &Run) -> String {
+        let counts = run.violations().into_iter().map(|violation| format!("{violation:?} {}", run.count(violation)));
+        counts.collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -127,13 +130,14 @@ mod mutants {
 pub use mutants::{mutant_from_environment, mutant_table, mutants};
 
 /// Writes `table` into the documentation, between its markers, if `WRITE_DOCS` is set.
-fn into_docs(name: &str, table: &str) {
+fn write_to_docs(name: &str, table: &str) {
     if std::env::var_os("WRITE_DOCS").is_none() {
         return;
     }
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/internals/simulation.md");
     let text = std::fs::read_to_string(path).unwrap();
-    let (begin, end) = (format!("<!-- {name}: begin -->\n"), format!("<!-- {name}: end -->"));
+    let begin = format!("<!-- {name}: begin -->\n");
+    let end = format!("<!-- {name}: end -->");
     let (before, rest) = text.split_once(&begin).unwrap();
     let (_, after) = rest.split_once(&end).unwrap();
     std::fs::write(path, format!("{before}{begin}\n{table}\n{end}{after}")).unwrap();

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use redlock::clock::{BootClock, Clock};
@@ -11,8 +12,9 @@ use redlock::clock::{BootClock, Clock};
 use crate::simulation::Mutant;
 use crate::simulation::checks::Violation;
 use crate::simulation::faults::ViolatedAssumption;
+use crate::simulation::host::lock;
 use crate::simulation::plan::Plan;
-use crate::simulation::time::{MS, Nanos};
+use crate::simulation::stats::Stats;
 use crate::simulation::world::{Outcome, World};
 
 /// Which seeds to run.
@@ -73,17 +75,9 @@ pub fn from_environment(name: &str) -> Option<u64> {
 #[derive(Debug, Default)]
 pub struct Run {
     pub seeds: u64,
-    pub events: u64,
-    pub acquisitions: u64,
-    pub contended: u64,
-    pub tokens: u64,
-    pub first_proposal_tokens: u64,
-    pub extensions: u64,
-    pub losses: u64,
-    pub commands: u64,
-    pub waited: Nanos,
+    pub stats: Stats,
     pub took: Duration,
-    /// The seeds in which a rule was violated, with the details.
+    /// The seeds in which an invariant was violated, with the details.
     pub failures: BTreeMap<u64, BTreeMap<Violation, String>>,
 }
 
@@ -92,16 +86,20 @@ impl Run {
         self.count(Violation::TwoHolders)
     }
 
-    /// In how many seeds `violation` was violated.
+    /// In how many seeds `violation` occurred.
     pub fn count(&self, violation: Violation) -> usize {
         self.failures.values().filter(|violations| violations.contains_key(&violation)).count()
     }
 
-    /// How often each rule was violated, with the first few seeds.
+    /// The kinds of violation that occurred.
+    pub fn violations(&self) -> BTreeSet<Violation> {
+        self.failures.values().flat_map(BTreeMap::keys).copied().collect()
+    }
+
+    /// How often each invariant was violated, with the first few seeds.
     pub fn explain(&self) -> String {
         let mut text = format!("{} of {} seeds failed\n", self.failures.len(), self.seeds);
-        let rules: BTreeSet<Violation> = self.failures.values().flat_map(BTreeMap::keys).copied().collect();
-        for violation in rules {
+        for violation in self.violations() {
             writeln!(text, "{violation:?}: {}", self.count(violation)).unwrap();
             let seeds = self.failures.iter().filter_map(|(seed, violations)| Some((seed, violations.get(&violation)?)));
             for (seed, what) in seeds.take(5) {
@@ -113,61 +111,16 @@ impl Run {
 
     fn add(&mut self, seed: u64, outcome: Outcome) {
         self.seeds += 1;
-        self.events += outcome.events;
-        self.acquisitions += outcome.acquisitions;
-        self.contended += outcome.contended;
-        self.tokens += outcome.tokens;
-        self.first_proposal_tokens += outcome.first_proposal_tokens;
-        self.extensions += outcome.extensions;
-        self.losses += outcome.losses;
-        self.commands += outcome.commands;
-        self.waited += outcome.waited;
+        self.stats.add(&outcome.stats);
         if !outcome.violations.is_empty() {
             self.failures.insert(seed, outcome.violations);
         }
-    }
-
-    pub fn merge(mut self, other: Self) -> Self {
-        self.seeds += other.seeds;
-        self.events += other.events;
-        self.acquisitions += other.acquisitions;
-        self.contended += other.contended;
-        self.tokens += other.tokens;
-        self.first_proposal_tokens += other.first_proposal_tokens;
-        self.extensions += other.extensions;
-        self.losses += other.losses;
-        self.commands += other.commands;
-        self.waited += other.waited;
-        self.failures.extend(other.failures);
-        self
     }
 }
 
 impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            seeds,
-            events,
-            acquisitions,
-            contended,
-            tokens,
-            first_proposal_tokens,
-            extensions,
-            losses,
-            commands,
-            took,
-            ..
-        } = self;
-        let rate = *seeds as f64 / took.as_secs_f64();
-        write!(f, "{seeds} seeds in {:.1} s ({rate:.0} seeds/s): ", took.as_secs_f64())?;
-        write!(
-            f,
-            "{acquisitions} acquisitions, {contended} of them contended, {tokens} with a token, {first_proposal_tokens} of those in \
-             one round, {extensions} extensions, {losses} losses, {commands} commands, {} ms of waiting, \
-             {events} events, {} seeds failed",
-            self.waited / MS,
-            self.failures.len()
-        )
+        write!(f, "{} seeds in {:.1?}: {}, {} seeds failed", self.seeds, self.took, self.stats, self.failures.len())
     }
 }
 
@@ -192,28 +145,24 @@ pub fn one(
 
 /// Runs many seeds on all CPUs.
 pub fn run(seeds: Seeds, mutant: Option<Mutant>, violated_assumption: Option<ViolatedAssumption>) -> Run {
-    let next = AtomicU64::new(seeds.first);
-    let failures = AtomicUsize::new(0);
     let began = BootClock.now();
-    let is_over = || seeds.duration.is_some_and(|duration| BootClock.now().since(began) >= duration);
-    let work = || {
-        let mut run = Run::default();
-        loop {
-            let seed = next.fetch_add(seeds.step, Ordering::Relaxed);
-            let has_enough = failures.load(Ordering::Relaxed) >= seeds.enough;
-            if (seed - seeds.first) / seeds.step >= seeds.count || is_over() || has_enough {
-                return run;
-            }
-            let outcome = one(seed, mutant, violated_assumption, false);
-            failures.fetch_add(usize::from(!outcome.violations.is_empty()), Ordering::Relaxed);
-            run.add(seed, outcome);
+    let next_index = AtomicU64::new(0);
+    let run = Mutex::new(Run::default());
+    let work = || loop {
+        let is_time_up = seeds.duration.is_some_and(|duration| BootClock.now().since(began) >= duration);
+        let has_enough_failures = lock(&run).failures.len() >= seeds.enough;
+        let index = next_index.fetch_add(1, Ordering::Relaxed);
+        if is_time_up || has_enough_failures || index >= seeds.count {
+            return;
         }
+        let seed = seeds.first + index * seeds.step;
+        let outcome = one(seed, mutant, violated_assumption, false);
+        lock(&run).add(seed, outcome);
     };
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut run = std::thread::scope(|scope| {
-        let threads: Vec<_> = (0..processors).map(|_| scope.spawn(work)).collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).fold(Run::default(), Run::merge)
+    std::thread::scope(|scope| {
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            scope.spawn(work);
+        }
     });
-    run.took = BootClock.now().since(began);
-    run
+    Run { took: BootClock.now().since(began), ..run.into_inner().unwrap() }
 }

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use redlock::clock::Instant;
 use redlock::engine::Session;
 use redlock::engine::contention::ContentionTracker;
 use redlock::engine::repair_queue::RepairQueue;
@@ -18,6 +20,7 @@ use redlock::master::quarantine::Guards;
 use crate::simulation::Mutant;
 use crate::simulation::checks::Violation;
 use crate::simulation::checks::history::History;
+use crate::simulation::checks::safety::Safety;
 use crate::simulation::client::driver::Leases;
 use crate::simulation::client::holder::PendingExtension;
 use crate::simulation::client::worker::Worker;
@@ -25,8 +28,16 @@ use crate::simulation::faults::ViolatedAssumption;
 use crate::simulation::host::{Actions, Host, lock};
 use crate::simulation::network::{Conn, Packet};
 use crate::simulation::plan::{ClientPlan, Plan, Sharing};
+use crate::simulation::scenarios::Scenario;
+use crate::simulation::server::commands::LockId;
 use crate::simulation::server::master::Master;
-use crate::simulation::time::{Clock, FOREVER, MS, Nanos, SECOND};
+use crate::simulation::stats::Stats;
+use crate::simulation::time::{Clock, FOREVER, MS, Nanos, SECOND, as_nanos};
+
+/// How long a run may continue after its last operation could begin. Even the longest retries end well before this.
+const MAX_OVERTIME: Nanos = 400 * SECOND;
+/// The number of events after which a run counts as a livelock.
+const MAX_EVENTS: u64 = 5_000_000;
 
 /// A scheduled event.
 #[derive(Debug, Hash)]
@@ -56,7 +67,7 @@ pub enum Event {
     /// By now, a completed operation must have left no key on reachable masters.
     CheckKeyGone { key: Vec<u8> },
     /// By now, a key must have expired.
-    CheckKeyExpired { master: usize, resource: Vec<u8>, key: Vec<u8> },
+    CheckKeyExpired { master: usize, lock_id: LockId },
     /// A notification that was delayed.
     Push { conn: usize, push: Vec<u8> },
     /// A master checks whether a key has expired.
@@ -68,7 +79,7 @@ pub enum Event {
     /// By now, a release must have reached every master that has been reachable for a while.
     CheckReleaseResent { key: Vec<u8> },
     /// By now, a lock must be on every master that has been reachable for a while.
-    CheckBackfill { op: usize, lacking: Vec<usize> },
+    CheckBackfill { op: usize, misses: Vec<usize> },
     /// By now, the clients that waited for this lock must have left the queue.
     CheckQueueEmpty { op: usize },
     /// A lease's `min_hold` is about to elapse.
@@ -117,9 +128,11 @@ pub struct Client {
     pub contention: Arc<ContentionTracker>,
     /// The repair queue of its sessions, except for the session of an event loop.
     pub repair_queue: Arc<RepairQueue>,
+    /// The idle sessions of its pool, least recently used first.
     pub idle: Vec<usize>,
     pub paused_until: Nanos,
     pub total_paused: Nanos,
+    /// When the current pause began, or the last one ended.
     pub paused_at: Nanos,
     /// When its machine wakes up from the last suspension.
     pub suspended_until: Nanos,
@@ -129,30 +142,25 @@ pub struct Client {
 pub struct Slot {
     pub session: Session,
     pub client: usize,
+    /// Cleared while the session is parked.
     pub is_driven: bool,
     /// Whether the session runs on the client's driver.
     pub is_in_driver: bool,
+    /// The deadline for which an [`Event::Timer`] is scheduled.
     pub timer: Option<Nanos>,
     pub turns: u64,
 }
 
 /// The outcome of one run.
-#[derive(Debug, Default)]
 pub struct Outcome {
     pub violations: BTreeMap<Violation, String>,
+    /// Covers the engine's results and, in a traced run, every event.
     pub hash: u64,
-    pub events: u64,
-    pub acquisitions: u64,
-    pub contended: u64,
-    pub tokens: u64,
-    pub first_proposal_tokens: u64,
-    pub extensions: u64,
-    pub losses: u64,
-    pub commands: u64,
-    pub waited: Nanos,
+    pub stats: Stats,
     pub trace: Vec<String>,
 }
 
+/// One run. Masters, clients, sessions, workers and connections are identified by their index.
 pub struct World {
     pub plan: Plan,
     pub mutant: Option<Mutant>,
@@ -161,7 +169,7 @@ pub struct World {
     pub clients: Vec<Client>,
     pub slots: Vec<Slot>,
     /// The sessions that have something to do.
-    pub dirty: BTreeSet<usize>,
+    pub runnable: BTreeSet<usize>,
     pub workers: Vec<Worker>,
     pub conns: Vec<Conn>,
     /// The connections to notify of a key's next change, as `(master, key, connection)`.
@@ -170,15 +178,19 @@ pub struct World {
     pub extensions: Vec<PendingExtension>,
     pub leases: Leases,
     /// When the partition heals, by client and master.
-    pub blocked: Vec<Vec<Nanos>>,
+    pub partitioned_until: Vec<Vec<Nanos>>,
     /// When the last fault between a client and a master clears.
     pub faulty_until: Vec<Vec<Nanos>>,
     pub actions: Arc<Mutex<Actions>>,
     pub history: History,
+    pub safety: Safety,
+    pub stats: Stats,
+    /// The first violation of each kind.
+    violations: BTreeMap<Violation, String>,
     true_time: Arc<AtomicU64>,
+    /// The future events, by time and sequence number.
     pub queue: BTreeMap<(Nanos, u64), Event>,
     scheduled: u64,
-    events: u64,
     hasher: DefaultHasher,
     trace: Option<Vec<String>>,
 }
@@ -209,20 +221,22 @@ impl World {
             nodes: Vec::new(),
             clients: Vec::new(),
             slots: Vec::new(),
-            dirty: BTreeSet::new(),
+            runnable: BTreeSet::new(),
             workers: Vec::new(),
             conns: Vec::new(),
             watches: BTreeSet::new(),
             extensions: Vec::new(),
             leases: Leases::new(&plan),
-            blocked: quiet.clone(),
+            partitioned_until: quiet.clone(),
             faulty_until: quiet,
             actions: Arc::default(),
-            history: History::new(),
+            history: History::default(),
+            safety: Safety::default(),
+            stats: Stats::default(),
+            violations: BTreeMap::new(),
             true_time,
             queue: BTreeMap::new(),
             scheduled: 0,
-            events: 0,
             hasher: DefaultHasher::new(),
             trace: traced.then(Vec::new),
             plan,
@@ -233,62 +247,62 @@ impl World {
     }
 
     fn populate(&mut self) {
-        for (index, &(kind, ppm)) in self.plan.masters.iter().enumerate() {
-            let mut master = Master::new(index, kind, Clock::new(&self.true_time, ppm, SECOND));
+        for (index, plan) in self.plan.masters.iter().enumerate() {
+            let mut master = Master::new(index, plan.kind, Clock::new(&self.true_time, plan.ppm, SECOND));
             master.tracks = !self.plan.untracked[index];
-            let (frozen_until, down_until, unpowered_until, loading_until, full_until) = (0, 0, 0, 0, 0);
-            self.nodes.push(Node { master, frozen_until, down_until, unpowered_until, loading_until, full_until });
+            self.nodes.push(Node {
+                master,
+                frozen_until: 0,
+                down_until: 0,
+                unpowered_until: 0,
+                loading_until: 0,
+                full_until: 0,
+            });
         }
         for index in 0..self.plan.clients.len() {
             self.add_client(index);
         }
-        for (index, at) in self.plan.faults.iter().map(|(at, _)| *at).enumerate().collect::<Vec<_>>() {
+        for index in 0..self.plan.faults.len() {
+            let (at, _) = self.plan.faults[index];
             self.schedule(at, Event::Fault { index });
         }
     }
 
-    pub fn add_client(&mut self, index: usize) {
-        let plan = self.plan.clients[index].clone();
+    pub fn add_client(&mut self, client: usize) {
+        let plan = self.plan.clients[client].clone();
         let event_log = Arc::new(EventLog::default());
         let is_guarded = self.plan.violated_assumption == Some(ViolatedAssumption::DataLossWithRestartGuard);
         let guards = Arc::new(Guards::new(is_guarded, self.plan.longest_ttl_ms()));
-        let healths = (0..self.nodes.len()).map(|master| {
+        let healths = self.masters().map(|master| {
             let endpoint = self.endpoint(master);
             let health = Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(&guards));
             (Arc::new(endpoint), Arc::new(health))
         });
-        let (healths, clock) = (healths.collect(), Arc::new(Clock::new(&self.true_time, plan.ppm, plan.zero)));
-        let wall = Arc::new(Clock::new(&self.true_time, plan.ppm, SECOND));
-        let (contention, idle, workers) = (Arc::default(), Vec::new(), plan.workers);
-        let shared = plan.sharing == Sharing::Loop;
-        let (paused_until, total_paused, paused_at, suspended_until) = (0, 0, 0, 0);
+        let background = Background { client, actions: Arc::clone(&self.actions) };
         self.clients.push(Client {
-            plan,
-            clock,
-            wall,
-            healths,
-            contention,
-            repair_queue: self.repair_queue_of(index),
-            idle,
-            paused_until,
-            total_paused,
-            paused_at,
-            suspended_until,
+            plan: plan.clone(),
+            clock: Arc::new(Clock::new(&self.true_time, plan.ppm, plan.zero)),
+            wall: Arc::new(Clock::new(&self.true_time, plan.ppm, SECOND)),
+            healths: healths.collect(),
+            contention: Arc::default(),
+            repair_queue: Arc::new(RepairQueue::new(Box::new(background))),
+            idle: Vec::new(),
+            paused_until: 0,
+            total_paused: 0,
+            paused_at: 0,
+            suspended_until: 0,
         });
-        let session = shared.then(|| self.new_session(index));
-        for _ in 0..workers {
-            self.add_worker(index, session);
-        }
-    }
 
-    fn repair_queue_of(&self, client: usize) -> Arc<RepairQueue> {
-        Arc::new(RepairQueue::new(Box::new(Background { client, actions: Arc::clone(&self.actions) })))
+        let loop_session = (plan.sharing == Sharing::Loop).then(|| self.new_session(client));
+        for _ in 0..plan.workers {
+            self.add_worker(client, loop_session);
+        }
     }
 
     fn endpoint(&self, master: usize) -> Endpoint {
         let port = u16::try_from(master).unwrap();
         let mut endpoint = Endpoint::new(Address::Tcp { host: "master".into(), port });
-        if !self.plan.has_high_latency {
+        if self.plan.scenario != Scenario::HighLatency {
             endpoint.socket_timeout =
                 (self.plan.stall_timeout() == 0).then(|| Duration::from_nanos(self.plan.socket_timeout));
             endpoint.connect_timeout = Some(Duration::from_nanos(self.plan.socket_timeout));
@@ -332,8 +346,37 @@ impl World {
         session
     }
 
+    /// The indexes of all masters.
+    pub fn masters(&self) -> Range<usize> {
+        0..self.nodes.len()
+    }
+
+    /// The size of a majority. The checks rely on this, so it does not come from the engine.
+    pub fn quorum(&self) -> usize {
+        self.nodes.len() / 2 + 1
+    }
+
+    pub fn sessions_of(&self, client: usize) -> Vec<usize> {
+        (0..self.slots.len()).filter(|&session| self.slots[session].client == client).collect()
+    }
+
+    /// The true time.
     pub fn now(&self) -> Nanos {
         self.true_time.load(Ordering::Relaxed)
+    }
+
+    /// The time on a client's clock.
+    pub fn local_time(&self, client: usize) -> Instant {
+        Instant::from_zero(Duration::from_nanos(self.clients[client].clock.read()))
+    }
+
+    /// The true time at which a client's clock reads `local_time`.
+    pub fn true_time(&self, client: usize, local_time: Instant) -> Nanos {
+        self.clients[client].clock.when_reads(as_nanos(local_time.since_zero()))
+    }
+
+    pub fn schedule_in(&mut self, delay: Nanos, event: Event) {
+        self.schedule(self.now() + delay, event);
     }
 
     /// Schedules `event` for `at`, after all events that are already scheduled for this time.
@@ -355,54 +398,54 @@ impl World {
         what.hash(&mut self.hasher);
     }
 
-    /// Records a violation of `violation`.
+    /// Records that a check failed.
     pub fn violation(&mut self, violation: Violation, what: &str) {
         self.log(|| format!("VIOLATION {violation:?}: {what}"));
         let now = self.now();
-        self.history.violations.entry(violation).or_insert_with(|| format!("at {:.3} ms: {what}", now as f64 / 1e6));
+        self.violations.entry(violation).or_insert_with(|| format!("at {:.3} ms: {what}", now as f64 / 1e6));
     }
 
     /// Runs all events until none is left.
     pub fn run(mut self) -> Outcome {
-        let last = self.plan.end + 400 * SECOND;
-        // If data arrives in pieces of a few bytes, one script takes hundreds of events.
-        let most_events = if self.plan.max_fragment_bytes < 10 { 20_000_000 } else { 5_000_000 };
+        let max_events = if self.plan.has_tiny_fragments() { 4 * MAX_EVENTS } else { MAX_EVENTS };
         while let Some(((at, _), event)) = self.queue.pop_first() {
             if at >= FOREVER {
-                break; // only clients that have died still have something to do
+                break; // only clients that have crashed still have something to do
             }
-            if at > last || self.events > most_events {
+            if at > self.plan.end + MAX_OVERTIME || self.stats.events > max_events {
                 self.violation(Violation::DeadlineExceeded, "the run does not terminate");
                 break;
             }
             self.true_time.store(at, Ordering::Relaxed);
-            self.events += 1;
+            self.stats.events += 1;
             if self.trace.is_some() {
                 (at, &event).hash(&mut self.hasher);
             }
             self.log(|| event.to_string());
+
             self.dispatch(event);
             self.run_until_stalled();
             self.check_holders();
         }
-        self.check_all_ended();
+        self.check_end_of_run();
         Outcome {
+            violations: self.violations,
             hash: self.hasher.finish(),
-            events: self.events,
-            acquisitions: self.history.acquisitions,
-            contended: self.history.contended,
-            tokens: self.history.tokens,
-            first_proposal_tokens: self.history.first_proposal_tokens,
-            extensions: self.history.extensions,
-            losses: self.history.losses,
-            commands: self.history.commands,
-            waited: self.history.waited,
-            violations: std::mem::take(&mut self.history.violations),
-            trace: self.trace.take().unwrap_or_default(),
+            stats: self.stats,
+            trace: self.trace.unwrap_or_default(),
         }
     }
 
-    fn dispatch(&mut self, event: Event) {
+    pub fn dispatch(&mut self, event: Event) {
+        // A worker acts only while its process runs.
+        if let Event::Step { worker }
+        | Event::Retry { worker, .. }
+        | Event::Extend { worker, .. }
+        | Event::CheckExpiry { worker, .. } = event
+            && self.is_paused(self.workers[worker].client)
+        {
+            return self.schedule(self.clients[self.workers[worker].client].paused_until, event);
+        }
         match event {
             Event::ToMaster { conn, packet } => self.arrive_at_master(conn, packet),
             Event::ToClient { conn, packet } => self.arrive_at_client(conn, packet),
@@ -410,7 +453,7 @@ impl World {
                 let slot = &mut self.slots[session];
                 if slot.timer == Some(deadline) {
                     slot.timer = None;
-                    self.dirty.insert(session);
+                    self.runnable.insert(session);
                 }
             }
             Event::Step { worker } => self.step(worker),
@@ -422,21 +465,21 @@ impl World {
             Event::Resume { client } => self.resume(client),
             Event::DiscardCommand { conn, command } => self.discard_command(conn, command),
             Event::CheckKeyGone { key } => self.check_key_gone(&key),
-            Event::CheckKeyExpired { master, resource, key } => self.check_key_expired(master, &resource, &key),
+            Event::CheckKeyExpired { master, lock_id } => self.check_key_expired(master, &lock_id),
             Event::Push { conn, push } => self.push(conn, push),
             Event::ExpireKey { master, resource } => self.expire_key(master, &resource),
             Event::Extend { worker, op } => self.extend_if_holding(worker, op),
             Event::RunDriver { client } => self.run_driver(client),
             Event::CheckReleaseResent { key } => self.check_release_resent(&key),
-            Event::CheckBackfill { op, lacking } => self.check_backfill(op, lacking),
+            Event::CheckBackfill { op, misses } => self.check_backfill(op, misses),
             Event::CheckQueueEmpty { op } => self.check_queue_empty(op),
             Event::CheckMinHold { op } => self.check_min_hold(op),
             Event::CheckMaxHold { op } => self.check_max_hold(op),
             Event::CheckMaxHoldReleased { op, driver_delay_before } => {
                 self.check_max_hold_released(op, driver_delay_before);
             }
-            Event::CheckExpiry { worker, op } => self.check_expiry(worker, op),
-            Event::Wake { session } => _ = self.dirty.insert(session),
+            Event::CheckExpiry { worker, op } => self.look_at_lease(worker, op),
+            Event::Wake { session } => _ = self.runnable.insert(session),
         }
     }
 
@@ -448,8 +491,8 @@ impl World {
     }
 
     fn next_turn(&mut self) -> Option<usize> {
-        self.dirty.append(&mut lock(&self.actions).woken);
-        self.dirty.iter().copied().find(|&session| self.has_turn(session))
+        self.runnable.append(&mut lock(&self.actions).woken);
+        self.runnable.iter().copied().find(|&session| self.has_turn(session))
     }
 
     fn has_turn(&self, session: usize) -> bool {
@@ -461,24 +504,28 @@ impl World {
         self.now() < self.clients[client].paused_until
     }
 
+    /// Runs the engine in one session until it has to wait, and then applies what it did.
     pub fn turn(&mut self, session: usize) {
-        self.dirty.remove(&session);
+        self.runnable.remove(&session);
         let slot = &mut self.slots[session];
         slot.turns += 1;
         slot.session.turn();
+
         self.record_rounds();
         self.apply_actions();
-        self.end_turn_of_leases(session);
+        self.collect_lease_events();
+        self.collect_driver_releases(session);
+        self.maybe_deschedule_driver(session);
         self.start_repairs();
-        self.end_operations(session);
-        self.end_extensions(session);
-        self.end_turn(session);
+        self.collect_operations(session);
+        self.collect_extensions(session);
+        self.record_end_of_turn(session);
         self.set_timer(session);
     }
 
     fn set_timer(&mut self, session: usize) {
         let slot = &mut self.slots[session];
-        let deadline = slot.session.wait().deadline.map(|at| Nanos::try_from(at.since_zero().as_nanos()).unwrap());
+        let deadline = slot.session.wait().deadline.map(|at| as_nanos(at.since_zero()));
         if slot.timer == deadline {
             return;
         }
@@ -495,10 +542,6 @@ impl World {
             self.apply_action(action);
         }
     }
-
-    pub fn is_fault_free(&self) -> bool {
-        self.plan.is_fault_free()
-    }
 }
 
 impl std::fmt::Display for Event {
@@ -506,8 +549,10 @@ impl std::fmt::Display for Event {
         match self {
             Self::ToMaster { conn, packet } => write!(f, "conn {conn} -> master  {packet}"),
             Self::ToClient { conn, packet } => write!(f, "conn {conn} -> client  {packet}"),
-            Self::CheckKeyGone { key } => write!(f, "look for {}", key.escape_ascii()),
-            Self::CheckKeyExpired { master, key, .. } => write!(f, "master {master}: outlived {}", key.escape_ascii()),
+            Self::CheckKeyGone { key } => write!(f, "check that {} is gone", key.escape_ascii()),
+            Self::CheckKeyExpired { master, lock_id } => {
+                write!(f, "master {master}: check expiry of {}", lock_id.key.escape_ascii())
+            }
             Self::Timer { session, deadline } => {
                 write!(f, "session {session}: timer {:.3} ms", *deadline as f64 / MS as f64)
             }

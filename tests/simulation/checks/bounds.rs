@@ -1,80 +1,144 @@
-//! The tolerances and exemptions that several checks share.
+//! The tolerances and exemptions that several checks share. The safety checks use none of them.
+//!
+//! The numbers of round trips are generous estimates that were tuned until long runs passed, not derived limits. Their
+//! purpose is to tell a few round trips from a timeout. `tests/replies` checks exact times.
 
 use redlock::engine::request::{Request, Retry};
 use redlock::timing::REPLY_TIMEOUT;
 
+use crate::simulation::checks::history::Op;
 use crate::simulation::host::lock;
 use crate::simulation::network::Conn;
+use crate::simulation::plan::Plan;
 use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 use crate::simulation::world::World;
 
-impl World {
-    /// The maximum duration of a release: a new connection and the last of three commands, with one retry.
-    pub fn release_bound(&self) -> Nanos {
-        let timeout = self.plan.socket_timeout;
-        2 * (timeout + 3 * timeout) + self.plan.stall_timeout()
+/// An attempt outside the queue runs one round, and up to three more to settle a split vote.
+pub const MAX_ROUNDS_PER_ATTEMPT: u64 = 4;
+
+/// Converts a true duration to the most that any client's clock can measure for it, or the reverse.
+pub const fn with_clock_drift(duration: Nanos) -> Nanos {
+    duration / 100 * 101
+}
+
+impl Plan {
+    /// The longest time that `count` round trips take, unless a packet is late.
+    pub fn round_trips(&self, count: u64) -> Nanos {
+        2 * count * self.longest_delay()
     }
 
-    /// The maximum duration of an acquisition. Each attempt may wait for one master and then for all others. Includes
-    /// retry delays and the releases of failed attempts.
+    /// Enough time to connect, shake hands, send a command, resend it with its script, and roll it back.
+    pub fn time_to_attempt(&self) -> Nanos {
+        self.round_trips(8)
+    }
+
+    /// Enough time to deliver one command over a new connection, and to resend it with its script.
+    pub fn time_to_deliver(&self) -> Nanos {
+        self.round_trips(6)
+    }
+
+    /// Enough time for an attempt, and then to join the queue, read the lock and attempt again.
+    pub fn time_to_queue(&self) -> Nanos {
+        self.round_trips(12)
+    }
+
+    /// Enough time to repair a master that has recovered: the engine's longest resend delay, 200 ms for its periodic
+    /// sweeps and checks, and an attempt.
+    pub fn time_to_repair(&self) -> Nanos {
+        SECOND + 200 * MS + self.time_to_attempt()
+    }
+
+    /// The longest that a release may take: a connection and three commands that each time out, twice, and one stall.
+    pub fn release_bound(&self) -> Nanos {
+        2 * (1 + 3) * self.socket_timeout + self.stall_timeout()
+    }
+
+    /// The longest that an extension may take: one round, and the time of a release for connecting and resending.
+    pub fn extension_bound(&self, ttl_ms: u64) -> Nanos {
+        (ttl_ms * MS / 2).min(as_nanos(REPLY_TIMEOUT)) + self.release_bound()
+    }
+
+    /// The longest that an acquisition may take, including its retry delays and the rollbacks of failed rounds.
     pub fn lock_bound(&self, request: &Request) -> Nanos {
-        let round = (request.ttl_ms * MS / 2).min(2 * self.plan.socket_timeout.max(as_nanos(REPLY_TIMEOUT)));
+        // A round may wait for one master, and then for all others.
+        let voting = (request.ttl_ms * MS / 2).min(2 * self.socket_timeout.max(as_nanos(REPLY_TIMEOUT)));
         let permits = request.target.permits().len() as u64;
-        let one_try = round + self.release_bound() * if permits > 0 { 2 } else { 1 };
+        let reading_permits = if permits > 0 { self.release_bound() } else { 0 };
+        let round = reading_permits + voting + self.release_bound();
+        let delay_with_jitter = self.retry_delay * 11 / 10;
         match request.retry {
-            Retry::Count(attempts) => attempts * (4 * one_try + self.plan.retry_delay * 11 / 10),
-            Retry::Never => (4 + permits) * one_try,
-            // An attempt that starts just before the timeout may need new connections, and gets at most 500 ms.
+            Retry::Count(attempts) => attempts * (MAX_ROUNDS_PER_ATTEMPT * round + delay_with_jitter),
+            Retry::Never => (MAX_ROUNDS_PER_ATTEMPT + permits) * round,
+            // An attempt that starts just before the timeout may finish. It may read, set and roll back each permit.
             Retry::Until(timeout) if self.is_ideal(request.ttl_ms) => {
-                as_nanos(timeout) + (16 + 8 * permits) * self.plan.longest_delay()
+                as_nanos(timeout) + self.time_to_attempt() + permits * self.round_trips(4)
             }
             Retry::Until(timeout) => as_nanos(timeout) + as_nanos(REPLY_TIMEOUT) + self.release_bound(),
         }
     }
 
-    /// Whether the run is fault-free, with enough time for every operation.
-    pub fn is_ideal(&self, ttl_ms: u64) -> bool {
-        let time_enough = ttl_ms * MS / 2 > 16 * self.plan.longest_delay() && self.plan.timeouts_cover_latency();
-        self.is_fault_free() && time_enough && !self.plan.has_small_send_buffer()
+    /// Whether an attempt fits into half of this TTL, after which the engine gives up on a round.
+    pub fn ttl_covers_latency(&self, ttl_ms: u64) -> bool {
+        ttl_ms * MS / 2 > self.time_to_attempt()
     }
 
-    /// Whether the send buffer is so small, or was so full, that decisions may be written much later, or never.
+    /// Whether commands are written immediately, and an attempt fits into the reply and connect timeouts.
+    pub fn timeouts_cover_latency(&self) -> bool {
+        self.socket_timeout.min(as_nanos(REPLY_TIMEOUT)) > self.time_to_attempt() && !self.has_small_send_buffer()
+    }
+
+    /// Whether the run is fault-free, with enough time for every operation.
+    pub fn is_ideal(&self, ttl_ms: u64) -> bool {
+        self.is_fault_free() && self.ttl_covers_latency(ttl_ms) && self.timeouts_cover_latency()
+    }
+}
+
+impl World {
+    /// The longest that the release of a lease may take. It may wait for an extension, and then read for a second.
+    pub fn lease_bound(&self) -> Nanos {
+        let extension = self.plan.extension_bound(self.plan.longest_ttl_ms());
+        extension + SECOND + self.plan.release_bound() + self.max_driver_delay()
+    }
+
+    /// Enough time for the driver to resend a release to a reachable master. It sweeps and resends every 50 ms.
+    pub fn time_to_resend(&self) -> Nanos {
+        self.plan.time_to_deliver() + self.max_driver_delay() + 100 * MS
+    }
+
+    /// Whether no driver thread is ever descheduled in this run.
+    pub fn are_drivers_prompt(&self) -> bool {
+        self.max_driver_delay() == 0
+    }
+
+    /// Whether the send buffer is so small, or was so full, that a command may be written long after the engine decided
+    /// to send it, or never.
     pub fn may_delay_writes(&self, conn: usize) -> bool {
         self.plan.has_small_send_buffer() || lock(&self.conns[conn].socket).was_full
     }
 
-    /// The maximum time to backfill a master: one retry delay plus a new connection.
-    pub fn completion_bound(&self) -> Nanos {
-        SECOND + 200 * MS + 16 * self.plan.longest_delay()
+    pub fn was_ever_paused(&self, client: usize) -> bool {
+        self.clients[client].total_paused > 0 || self.clients[client].paused_at > 0
     }
 
-    /// The maximum time until a release is resent to a reachable master.
-    pub fn time_to_tidy(&self) -> Nanos {
-        12 * self.plan.longest_delay() + self.max_driver_delay() + 100 * MS
+    /// Whether the client was paused during the current call of `op`.
+    pub fn was_paused_during(&self, op: &Op) -> bool {
+        let client = &self.clients[op.client];
+        client.total_paused > op.start.total_paused || client.paused_at >= op.start.at
     }
 
-    /// Whether a client was paused at any point from shortly before `since`.
-    pub fn was_away(&self, client: usize, since: Nanos) -> bool {
-        self.is_paused(client) || self.clients[client].paused_at > since.saturating_sub(self.completion_bound())
-    }
-
-    /// Whether a client can connect to a master, and neither had a fault from well before `since`.
+    /// Whether a client could reach a master from a second before `since`, which lets its backoff elapse.
+    ///
+    /// This is how the checks learn of faults: see `faults.rs`.
     pub fn was_healthy(&self, client: usize, master: usize, since: Nanos) -> bool {
-        let faulty = |conn: &Conn| {
-            let is_faulty = conn.is_open && conn.is_faulty || lock(&conn.socket).was_full;
-            conn.client == client && conn.master == master && is_faulty
-        };
         let faulty_until = self.faulty_until[client][master];
-        let undisturbed = faulty_until == 0 || faulty_until + SECOND < since;
-        undisturbed
-            && self.plan.timeouts_cover_latency()
-            && !self.plan.has_small_send_buffer()
-            && !self.conns.iter().any(faulty)
+        let has_recovered = faulty_until == 0 || faulty_until + SECOND < since;
+        let mut conns = self.conns.iter().filter(|conn| conn.client == client && conn.master == master);
+        let is_impaired = |conn: &Conn| (conn.is_open && conn.is_faulty) || lock(&conn.socket).was_full;
+        has_recovered && self.plan.timeouts_cover_latency() && !conns.any(is_impaired)
     }
 
-    /// The maximum duration of a lease release, which may have to wait for an extension.
-    pub fn lease_bound(&self) -> Nanos {
-        let extension = (self.plan.longest_ttl_ms() * MS / 2).min(as_nanos(REPLY_TIMEOUT)) + self.release_bound();
-        extension + SECOND + self.release_bound() + self.max_driver_delay()
+    /// How many masters were healthy during the current call of `op`.
+    pub fn count_healthy(&self, op: &Op) -> usize {
+        self.masters().filter(|&master| self.was_healthy(op.client, master, op.start.at)).count()
     }
 }

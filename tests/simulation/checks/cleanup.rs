@@ -1,50 +1,30 @@
-//! Checks of rollbacks, leaked keys and backfills.
+//! Checks that the masters end up with the right keys: rollbacks, the order of releases, leaks and backfills.
 
-use redlock::quorum;
+use redlock::engine::release::ReleaseReply;
 use redlock::wire::shared::MARKER;
 
 use crate::simulation::checks::Violation;
-use crate::simulation::checks::history::{Op, Round};
-use crate::simulation::client::driver::{LeaseRecord, drift_ms};
-use crate::simulation::host::lock;
-use crate::simulation::network::{Conn, LockId};
-use crate::simulation::time::{MS, Nanos};
+use crate::simulation::checks::history::{ConnHistory, Op, Round};
+use crate::simulation::client::driver::drift_ms;
+use crate::simulation::client::holder::PendingExtension;
+use crate::simulation::faults::Fault;
+use crate::simulation::network::Conn;
+use crate::simulation::scenarios::Scenario;
+use crate::simulation::server::commands::LockId;
+use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 use crate::simulation::world::{Event, World};
 
-/// How often a lock may be missing on a master before this counts as a failure.
-const LOOKS: usize = 4;
+/// How many times a held lock is sampled within the time for a repair. It may be missing in that many samples in a row.
+const BACKFILL_SAMPLES: usize = 4;
 
+/// Rollbacks, and the order of commands.
 impl World {
-    pub fn check_overtaken(&mut self, conn: usize, resource: &[u8], key: &[u8]) {
-        // If the `SET` was sent over several connections, each of them also carries a release.
-        let is = |(name, done): &(Vec<u8>, Vec<u8>)| name == resource && done == key;
-        let current = &self.conns[conn];
-        if current.set.iter().any(is) && !current.answered.iter().any(is) {
-            return;
-        }
-        let there = |current: &Conn| (current.client, current.master);
-        let slower = self.history.rounds.get(key).into_iter().flat_map(|round| &round.conns).find(|&&other| {
-            let current = &self.conns[other];
-            other != conn
-                && there(current) == there(&self.conns[conn])
-                && current.set.iter().any(is)
-                && current.is_open
-                && !self.may_delay_writes(other)
-                && !lock(&current.socket).is_closed()
-                && !current.answered.iter().chain(&current.released).any(|(name, done)| name == resource && done == key)
-        });
-        if let Some(&other) = slower {
-            let what = format!("SET {} on connection {other}, by its release on {conn}", key.escape_ascii());
-            self.violation(Violation::ReleaseOvertookSet, &what);
-        }
-    }
-
-    pub fn check_followed(&mut self, key: &[u8]) {
+    /// Checks that each `SET` of a failed round is followed by its release on the same connection.
+    pub fn check_rollback(&mut self, key: &[u8]) {
         for conn in self.history.rounds[key].conns.clone() {
-            let current = &self.conns[conn];
-            let could = current.is_open && !lock(&current.socket).is_closed() && !self.may_delay_writes(conn);
-            let is_followed = |taken: &LockId| taken.1 != key || current.released.contains(taken);
-            if could && !current.set.iter().all(is_followed) {
+            let sent = &self.history.conns[conn];
+            let lacks_release = sent.sets.iter().any(|set| set.key == key && !sent.releases.contains(set));
+            if lacks_release && self.conns[conn].is_usable() && !self.may_delay_writes(conn) {
                 self.violation(
                     Violation::SetNotRolledBack,
                     &format!("SET {} on connection {conn}", key.escape_ascii()),
@@ -53,202 +33,272 @@ impl World {
         }
     }
 
-    /// Checks that each outstanding `SET` is followed by its release when the engine closes a connection.
-    pub fn check_close(&mut self, conn: usize) {
-        let current = &self.conns[conn];
-        if lock(&current.socket).is_closed() {
-            // If the read before a release finds its connection dead, that release needs a new one.
-            let is_unsent = |op: &Op| !current.released.iter().any(|(_, key)| op.keys.last() == Some(key));
-            let ops = self.history.ops.iter_mut().filter(|op| op.client == current.client && !op.is_waiting);
-            ops.filter(|op| is_unsent(op)).for_each(|op| op.is_connected = false);
-        }
-        if self.may_delay_writes(conn) || lock(&current.socket).is_closed() {
+    /// Checks that each unanswered `SET` is followed by its release before the engine closes a connection.
+    pub fn check_withdrawals(&mut self, conn: usize) {
+        if self.may_delay_writes(conn) {
             return;
         }
-        let count = |list: &[LockId], taken: &LockId| list.iter().filter(|one| *one == taken).count();
-        let is_answered = |taken: &LockId| count(&current.answered, taken) >= count(&current.set, taken);
-        // An extension over another connection has found the lock, and its holder relies on that.
-        let is_counted = |(resource, key): &LockId| {
-            let facts = |round: &Round| {
-                round.facts.get(&(current.master, resource.clone())).is_some_and(|facts| facts.extended)
-            };
-            self.history.rounds.get(key).is_some_and(facts)
+        let sent = &self.history.conns[conn];
+        let lacks_withdrawal = |set: &&LockId| {
+            let count_in = |list: &[LockId]| list.iter().filter(|other| other == set).count();
+            let is_answered = count_in(&sent.answered_sets) >= count_in(&sent.sets);
+            // If an extension over another connection has found the lock, its holder relies on that master.
+            let facts = self.history.rounds[&set.key].facts.get(&(self.conns[conn].master, set.resource.clone()));
+            let is_relied_on = facts.is_some_and(|facts| facts.extended);
+            !is_answered && !is_relied_on && !sent.releases.contains(set)
         };
-        let is_left = |taken: &&LockId| !is_answered(taken) && !current.released.contains(taken) && !is_counted(taken);
-        let left = current.set.iter().find(is_left);
-        if let Some((_, key)) = left {
-            let what = format!("SET {} on connection {conn}, given up", key.escape_ascii());
+        if let Some(set) = sent.sets.iter().find(lacks_withdrawal) {
+            let what = format!("SET {} on connection {conn}, given up", set.key.escape_ascii());
             self.violation(Violation::SetNotRolledBack, &what);
         }
     }
 
-    /// Whether a master keeps this lock value of `op` beyond its `min_hold`.
-    fn is_left(&self, op: &Op, master: usize, resource: &[u8], key: &[u8]) -> bool {
-        self.nodes[master].master.ttl_ms_for(resource, key).is_some_and(|left| left > op.min_hold_ms)
-    }
+    /// Checks that a release on `conn` cannot overtake an unanswered `SET` on another connection to the same master.
+    pub fn check_release_order(&mut self, conn: usize, lock_id: &LockId) {
+        let Some(round) = self.history.rounds.get(&lock_id.key) else { return };
+        let is_unanswered = |sent: &ConnHistory| sent.sets.contains(lock_id) && !sent.answered_sets.contains(lock_id);
+        // A `SET` that was sent over several connections gets a release on each. While the lock is held, such a release
+        // only withdraws a backfill, and another one follows later.
+        let sent = &self.history.conns[conn];
+        let is_held =
+            round.is_acquired && !self.history.leases[&round.op].lease.with(|state| state.has_release_begun());
+        if is_unanswered(sent) || (is_held && sent.sets.contains(lock_id)) {
+            return;
+        }
 
-    pub fn check_key_expired(&mut self, master: usize, resource: &[u8], key: &[u8]) {
-        let is_due = self.history.due[&(master, resource.to_vec(), key.to_vec())] <= self.now();
-        if is_due && self.nodes[master].master.has(resource, key) {
-            self.violation(Violation::Outlived, &format!("{} on master {master}", key.escape_ascii()));
+        let Conn { client, master, .. } = self.conns[conn];
+        let overtaken = round.conns.iter().find(|&&other| {
+            let has_same_ends = self.conns[other].client == client && self.conns[other].master == master;
+            let could_release = self.conns[other].is_usable() && !self.may_delay_writes(other);
+            let sent = &self.history.conns[other];
+            has_same_ends && could_release && is_unanswered(sent) && !sent.releases.contains(lock_id)
+        });
+        if let Some(other) = overtaken {
+            let what = format!("SET {} on connection {other}, by its release on {conn}", lock_id.key.escape_ascii());
+            self.violation(Violation::ReleaseOvertookSet, &what);
         }
     }
 
-    /// Checks that a lock is on every master that has been reachable for long enough, unless another client holds it
-    /// there. `lacking` counts the consecutive misses on each master.
-    pub fn check_backfill(&mut self, op: usize, mut lacking: Vec<usize>) {
-        let Some(holder) = self.history.holders.iter().find(|holder| holder.op == op) else { return };
-        let (client, resources, key) = (holder.client, holder.resources.clone(), holder.key.clone());
-        let bound = self.completion_bound();
-        let since = self.now().saturating_sub(bound);
-        let was_away = self.was_away(client, since);
-        lacking.resize(self.nodes.len(), 0);
-        for (master, times) in lacking.iter_mut().enumerate() {
-            let node = &self.nodes[master].master;
-            let may_join = |resource| self.history.ops[op].is_reader() && node.value(resource) == Some(MARKER);
-            let is_missing = resources
-                .iter()
-                .any(|resource| node.holder(resource).is_none() || may_join(resource) && !node.has(resource, &key))
-                && !was_away
-                && self.was_healthy(client, master, since)
-                && !self.is_excused(op, &key, master);
-            *times = if is_missing { *times + 1 } else { 0 };
+    /// Checks that a `SET` belongs to an undecided round, or is a valid backfill.
+    pub fn check_set_is_allowed(&mut self, conn: usize, key: &[u8], ttl_ms: u64) {
+        let Some(round) = self.history.rounds.get(key) else {
+            return self
+                .violation(Violation::SetAfterDecision, &format!("SET {} for no operation", key.escape_ascii()));
+        };
+        let session = self.conns[conn].session;
+        let this_turn = (session, self.slots[session].turns);
+        if round.decided_in.is_none_or(|turn| turn == this_turn) || self.may_delay_writes(conn) {
+            return;
         }
-        // A thread may be descheduled repeatedly.
-        if self.plan.violated_assumption.is_none()
-            && !self.plan.has_suspends()
-            && self.max_driver_delay() == 0
-            && let Some(master) = lacking.iter().position(|&times| times > LOOKS)
+
+        let violation = if !round.is_acquired {
+            Violation::SetAfterDecision
+        } else if self.was_released_earlier(round.op) {
+            Violation::ExtendedAfterRelease
+        } else if !self.may_backfill(round.op) {
+            Violation::Revived
+        } else if ttl_ms > self.max_backfill_ttl_ms(round.op) {
+            Violation::BackfillTtlTooLong
+        } else {
+            return;
+        };
+        self.violation(violation, &format!("SET {} for {ttl_ms} ms on connection {conn}", key.escape_ascii()));
+    }
+}
+
+/// Backfills.
+impl World {
+    /// Whether a lock has not expired by its holder's clock.
+    fn may_backfill(&self, op: usize) -> bool {
+        let record = &self.history.leases[&op];
+        self.local_time(record.client) < record.expires_at() || self.is_just_extended(op)
+    }
+
+    /// Whether a quorum has extended a lock in time, although its holder does not know yet.
+    fn is_just_extended(&self, op: usize) -> bool {
+        let now = self.local_time(self.history.ops[op].client);
+        self.pending_extension(op).is_some_and(|PendingExtension { record, .. }| {
+            let began_in_time = record.valid_until.is_some_and(|until| record.local_start < until);
+            let is_valid = now < record.ttl.expires_at(record.local_start);
+            began_in_time && is_valid && self.count_masters_with(&record.lock_state) >= self.quorum()
+        })
+    }
+
+    /// The longest TTL that a backfill may have now.
+    fn max_backfill_ttl_ms(&self, op: usize) -> u64 {
+        /// The validity, the drift and the latency are each rounded down to milliseconds.
+        const ROUNDING_MS: u64 = 3;
+
+        let record = &self.history.leases[&op];
+        let may_be_stale =
+            self.was_ever_paused(record.client) || !self.are_drivers_prompt() || self.plan.late_per_mille > 0;
+        // The thread that runs repairs does not know yet of an extension that begins at the same moment.
+        let begins_to_extend = self.pending_extension(op).is_some_and(|pending| pending.record.start.at == self.now());
+        if may_be_stale || begins_to_extend || self.is_just_extended(op) {
+            return u64::MAX;
+        }
+
+        let mut valid_until = record.expires_at();
+        if record.is_extending {
+            // A renewal with a quorum may still wait for connecting masters before it updates the lease.
+            valid_until = valid_until.max(record.lease.lock_state().status().valid_until.unwrap_or_default());
+        }
+        let validity_ms = as_nanos(valid_until.since(self.local_time(record.client))) / MS;
+        // The repair may have been queued before an extension to a shorter TTL, and then has the longer one's drift.
+        let drift_ms = drift_ms(self.plan.longest_ttl_ms());
+        let script_resend_ms = self.plan.round_trips(2) / MS;
+        validity_ms + drift_ms + script_resend_ms + ROUNDING_MS
+    }
+
+    /// Checks that a held lock reaches every healthy master. `misses` counts each master's consecutive misses so far.
+    pub fn check_backfill(&mut self, op: usize, mut misses: Vec<usize>) {
+        let Some(key) = self.safety.held_key(op).cloned() else { return };
+        misses.resize(self.nodes.len(), 0);
+        for (master, count) in misses.iter_mut().enumerate() {
+            *count = if self.needs_backfill(op, &key, master) { *count + 1 } else { 0 };
+        }
+        if self.are_repairs_timely()
+            && let Some(master) = misses.iter().position(|&count| count > BACKFILL_SAMPLES)
         {
             self.violation(
                 Violation::BackfillMissing,
                 &format!("op {op}: {} is not on master {master}", key.escape_ascii()),
             );
         }
-        let at = self.now() + bound / LOOKS as Nanos;
-        self.schedule(at, Event::CheckBackfill { op, lacking });
+        self.schedule_in(self.plan.time_to_repair() / BACKFILL_SAMPLES as Nanos, Event::CheckBackfill { op, misses });
     }
 
-    /// Whether a lock may be missing on a healthy master. A reply that arrives after the acquisition is only read when
-    /// the session is next used. A closed connection carries the release of each outstanding `SET`.
-    fn is_excused(&self, op: usize, key: &[u8], master: usize) -> bool {
-        let sent = self.history.rounds.get(key).into_iter().flat_map(|round| &round.conns);
-        let of_idle = |conn: &Conn| conn.master == master && !self.slots[conn.session].is_driven;
-        // A late extension without a known deadline does not backfill a master where the lock had expired.
-        let is_renewed = self.is_renewed(op);
-        sent.map(|&conn| &self.conns[conn]).any(of_idle)
-            || self.facts_of(op, key, master).iter().any(|facts| facts.released || facts.not_there && !is_renewed)
+    /// Whether `master` would grant a lock that it lacks, and the holder could have noticed.
+    fn needs_backfill(&self, op: usize, key: &[u8], master: usize) -> bool {
+        let call = &self.history.ops[op];
+        let server = &self.nodes[master].master;
+        let would_grant = call.resources.iter().any(|resource| {
+            let may_join = call.is_reader() && server.value(resource) == Some(MARKER) && !server.has(resource, key);
+            server.holder(resource).is_none() || may_join
+        });
+        if !would_grant || !self.had_time_to_repair(call.client, master) {
+            return false;
+        }
+
+        // A reply that arrives after the acquisition is only read when its session is next used.
+        let mut conns = self.history.rounds[key].conns.iter().map(|&conn| &self.conns[conn]);
+        let is_reply_unread = conns.any(|conn| conn.master == master && !self.slots[conn.session].is_driven);
+        // A closed connection carries the release of each unanswered `SET`.
+        let facts = self.facts_of(op, key, master);
+        let was_withdrawn = facts.iter().any(|facts| facts.released);
+        // A late extension without a known deadline does not backfill a master on which the lock had expired.
+        let had_expired = facts.iter().any(|facts| facts.absent_on_extend) && !self.is_renewed(op);
+        !is_reply_unread && !was_withdrawn && !had_expired
     }
 
+    /// Whether this run has no delays that can postpone a repair repeatedly.
+    fn are_repairs_timely(&self) -> bool {
+        self.plan.assumptions_hold() && self.plan.scenario != Scenario::Suspends && self.are_drivers_prompt()
+    }
+
+    /// Whether `master` has been healthy for the time of one repair, and `client` has been running for two.
+    fn had_time_to_repair(&self, client: usize, master: usize) -> bool {
+        let healthy_since = self.now().saturating_sub(self.plan.time_to_repair());
+        let running_since = healthy_since.saturating_sub(self.plan.time_to_repair());
+        let was_paused = self.is_paused(client) || self.clients[client].paused_at > running_since;
+        !was_paused && self.was_healthy(client, master, healthy_since)
+    }
+}
+
+/// Leaked keys.
+impl World {
+    pub fn schedule_leak_checks_after_rollback(&mut self, key: &[u8]) {
+        // If a background release finds the script cache flushed, the driver has to resend it.
+        let was_flushed =
+            self.plan.faults.iter().any(|(at, fault)| *at <= self.now() && matches!(fault, Fault::FlushScripts { .. }));
+        let delay = if was_flushed { self.time_to_resend() } else { self.plan.time_to_deliver() };
+        self.schedule_in(delay, Event::CheckKeyGone { key: key.to_vec() });
+        self.schedule_resend_check(key, SECOND);
+    }
+
+    pub fn schedule_leak_checks_after_release(&mut self, key: &[u8], replies: &[ReleaseReply]) {
+        // The driver delivers what the caller did not wait for.
+        let delay =
+            if replies.iter().any(Result::is_err) { self.time_to_resend() } else { self.plan.time_to_deliver() };
+        self.schedule_in(delay, Event::CheckKeyGone { key: key.to_vec() });
+        // The key must not come back either.
+        self.schedule_in(delay + self.plan.ttl_ms * MS / 2, Event::CheckKeyGone { key: key.to_vec() });
+        self.schedule_resend_check(key, SECOND);
+        // If another client released the lock, its holder still backfills the masters that recover later.
+        if self.plan.scenario == Scenario::ReleaseByOthers {
+            self.schedule_resend_check(key, 3 * SECOND);
+            self.schedule_resend_check(key, 5 * SECOND);
+        }
+    }
+
+    /// Schedules a check for masters that recover within `outage`.
+    fn schedule_resend_check(&mut self, key: &[u8], outage: Nanos) {
+        self.schedule_in(outage + 2 * self.plan.time_to_repair(), Event::CheckReleaseResent { key: key.to_vec() });
+    }
+
+    /// Checks that a released lock value is gone from every master that has been healthy since its round began.
     pub fn check_key_gone(&mut self, key: &[u8]) {
-        let Some(round) = self.history.rounds.get(key) else { return };
-        let op = &self.history.ops[round.op];
-        let (client, op, began) = (op.client, round.op, round.began);
-        // If another client has released the lock, masters may still get it for a moment.
-        if self.was_released_late(round.op) || self.plan.is_released_by_others {
+        let round = &self.history.rounds[key];
+        let Round { op, began, .. } = *round;
+        let client = self.history.ops[op].client;
+        // If another client released the lock, its holder may still backfill it for a moment.
+        let was_released_late = self.history.leases.get(&op).is_some_and(|record| record.is_released_late);
+        if was_released_late || self.plan.scenario == Scenario::ReleaseByOthers {
             return;
         }
-        // The client has to run to repair what its caller did not wait for.
-        let driver_resumes_at = self.driver_resumes_at(client);
-        let tidy_at = driver_resumes_at + self.time_to_tidy();
-        if driver_resumes_at > began && tidy_at > self.now() {
-            return self.schedule(tidy_at, Event::CheckKeyGone { key: key.to_vec() });
+
+        // The driver has to run to deliver what the caller did not wait for.
+        let resumes_at = self.driver_catches_up_at(client);
+        let resent_by = resumes_at + self.time_to_resend();
+        if resumes_at > began && resent_by > self.now() {
+            return self.schedule(resent_by, Event::CheckKeyGone { key: key.to_vec() });
         }
         // A slow network may still carry data that was written long before.
-        let sent = round.conns.iter().map(|&conn| self.conns[conn].last_arrival_at_master).max().unwrap_or(0);
-        if sent >= self.now() {
-            return self.schedule(sent + 1, Event::CheckKeyGone { key: key.to_vec() });
+        let drained_at = round.conns.iter().map(|&conn| self.conns[conn].last_arrival_at_master).max().unwrap_or(0);
+        if drained_at >= self.now() {
+            return self.schedule(drained_at + 1, Event::CheckKeyGone { key: key.to_vec() });
         }
-        for master in 0..self.nodes.len() {
-            let op = &self.history.ops[op];
-            let there = op.wanted.iter().any(|resource| self.is_left(op, master, resource, key));
-            if there && self.was_healthy(client, master, began) {
+
+        for master in self.masters() {
+            if !self.leftovers(key, master).is_empty() && self.was_healthy(client, master, began) {
                 self.violation(Violation::KeyLeaked, &format!("{} on master {master}", key.escape_ascii()));
             }
         }
     }
 
-    /// Checks that a release is resent if the connection was lost before the master confirmed it.
+    /// Checks that a released lock value is also gone from the masters that had a fault and have recovered.
     pub fn check_release_resent(&mut self, key: &[u8]) {
-        let Some(op) = self.history.rounds.get(key).and_then(|round| self.history.ops.get(round.op)) else {
-            return;
-        };
-        let (client, resources, op) = (op.client, op.wanted.clone(), self.history.rounds[key].op);
-        let since = self.now().saturating_sub(self.completion_bound());
-        if self.was_away(client, since)
-            || self.plan.violated_assumption.is_some()
-            || self.plan.has_suspends()
-            || self.max_driver_delay() > 0
-        {
+        if !self.are_repairs_timely() {
             return;
         }
-        // A holder only learns from the masters that another client released its lock. Until enough of them respond,
-        // the holder must assume that a backfilled master is part of its quorum.
-        let can_tell =
-            |&at: &usize| self.was_healthy(client, at, since) && !self.nodes[at].master.has(&resources[0], key);
-        let can_know =
-            !self.plan.is_released_by_others || 2 * (0..self.nodes.len()).filter(can_tell).count() >= self.nodes.len();
-        for master in 0..self.nodes.len() {
-            let is_there = |resource: &Vec<u8>| {
-                self.is_left(&self.history.ops[op], master, resource, key)
-                    && (can_know || !self.history.rounds[key].facts[&(master, resource.clone())].granted_late)
-            };
-            if resources.iter().any(is_there) && self.was_healthy(client, master, since) {
-                self.violation(Violation::KeyLeaked, &format!("{} on master {master} for long", key.escape_ascii()));
-            }
+        let round = &self.history.rounds[key];
+        let Op { client, ref wanted, .. } = self.history.ops[round.op];
+        let mut repairable = self.masters().filter(|&master| self.had_time_to_repair(client, master));
+
+        // A holder only learns from the masters that another client released its lock. Until half of them say so, the
+        // holder must assume that a backfilled master is part of its quorum.
+        let witnesses = repairable.clone().filter(|&master| !self.nodes[master].master.has(&wanted[0], key)).count();
+        let knows_of_release = self.plan.scenario != Scenario::ReleaseByOthers || 2 * witnesses >= self.nodes.len();
+        let leaking = repairable.find(|&master| {
+            let was_backfilled = |resource| round.facts[&(master, resource)].granted_after_release;
+            self.leftovers(key, master).into_iter().any(|resource| knows_of_release || !was_backfilled(resource))
+        });
+        if let Some(master) = leaking {
+            self.violation(Violation::KeyLeaked, &format!("{} on master {master} for long", key.escape_ascii()));
         }
     }
 
-    /// Whether a backfill `SET` is allowed. Masters that lack the lock may receive it until it is released or expires
-    /// by the client's clock.
-    pub fn may_backfill(&self, op: usize) -> bool {
-        let Some(record) = self.leases.records.get(&op) else { return false };
-        let client = self.workers[record.worker].client;
-        self.local_time(client) < record.lease.with(|state| state.expires_at()) || self.is_just_extended(op, client)
+    /// The resources for which `master` keeps this lock value for longer than its `min_hold`.
+    fn leftovers(&self, key: &[u8], master: usize) -> Vec<Vec<u8>> {
+        let op = &self.history.ops[self.history.rounds[key].op];
+        let ttl_ms = |resource| self.nodes[master].master.ttl_ms_for(resource, key).unwrap_or(0);
+        op.wanted.iter().filter(|resource| ttl_ms(resource) > op.min_hold_ms).cloned().collect()
     }
 
-    /// The maximum TTL of a backfill, in milliseconds: the remaining validity, plus drift, rounding and one exchange.
-    /// The exchange allows for resending an uncached script.
-    pub fn max_backfill_ttl_ms(&self, op: usize) -> u64 {
-        let LeaseRecord { lease, worker, is_extending, .. } = &self.leases.records[&op];
-        let client = self.workers[*worker].client;
-        let paused = self.clients[client].total_paused > 0 || self.clients[client].paused_at > 0;
-        // The thread that runs repairs does not know yet of an extension that begins at the same moment.
-        let is_late =
-            paused || self.max_driver_delay() > 0 || self.plan.late_per_mille > 0 || self.begins_to_extend(op);
-        if self.is_just_extended(op, client) || is_late {
-            return u64::MAX;
+    pub fn check_key_expired(&mut self, master: usize, lock_id: &LockId) {
+        let is_due = self.history.expires_by[&(master, lock_id.clone())] <= self.now();
+        if is_due && self.nodes[master].master.has(&lock_id.resource, &lock_id.key) {
+            self.violation(Violation::Outlived, &format!("{} on master {master}", lock_id.key.escape_ascii()));
         }
-        // A renewal with a quorum may still wait for connecting masters before it updates the lease.
-        let renewed_until = lease.lock_state().status().valid_until.filter(|_| *is_extending).unwrap_or_default();
-        let left = lease.with(|state| state.expires_at()).max(renewed_until).since(self.local_time(client));
-        // The lock may have been queued for repair since before an extension to a shorter TTL. It then has the drift of
-        // the longer one.
-        let longest = self.history.ttl_ms(op).max(self.plan.longest_ttl_ms());
-        u64::try_from(left.as_millis()).unwrap() + drift_ms(longest) + 4 * self.plan.longest_delay() / MS + 3
-    }
-
-    /// Whether this release undoes the `SET` of an extension that restored a lock, and the lock is still held. Another
-    /// release follows when the lock is given up.
-    pub fn undoes_backfill(&self, conn: usize, resource: &[u8], key: &[u8]) -> bool {
-        let record = self.leases.ops.get(key).map(|op| &self.leases.records[op]);
-        let is_held = record.is_some_and(|record| !record.lease.with(|state| state.has_release_begun()));
-        is_held && self.conns[conn].set.iter().any(|(name, set)| name == resource && set == key)
-    }
-
-    /// Whether an extension of the lock begins at this moment.
-    fn begins_to_extend(&self, op: usize) -> bool {
-        self.extensions.iter().any(|extension| extension.op == op && extension.began == self.now())
-    }
-
-    /// Whether a quorum has extended the lock in time, although its holder does not know yet.
-    fn is_just_extended(&self, op: usize, client: usize) -> bool {
-        let (now, quorum) = (self.local_time(client), quorum::majority(self.nodes.len()));
-        self.extensions.iter().filter(|extension| extension.op == op).any(|extension| {
-            let (lock_state, began) = (&extension.lock_state, extension.began_shown);
-            extension.valid_until.is_some_and(|until| began < until)
-                && now < extension.ttl.expires_at(began)
-                && self.masters_with(&lock_state.resources, &lock_state.key) >= quorum
-        })
     }
 }

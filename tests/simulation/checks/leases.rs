@@ -1,173 +1,264 @@
-//! Checks of extensions, loss notifications, `min_hold` and `max_hold`.
+//! The history of each lease, and the checks of extensions, loss notifications, `min_hold` and `max_hold`.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use redlock::clock::Instant;
-use redlock::engine::release::ReleaseReply;
+use redlock::engine::extend::Extended;
+use redlock::engine::shared_lease::SharedLease;
 use redlock::lease::{Reason, Ttl};
 use redlock::lock_state::LockState;
-use redlock::quorum;
+use redlock::wire::script::Extension;
 
 use crate::simulation::checks::Violation;
-use crate::simulation::checks::history::Op;
-use crate::simulation::client::driver::{LeaseEvent, LeaseRecord};
-use crate::simulation::client::holder::{Hold, PendingExtension};
+use crate::simulation::checks::history::{Op, Start};
+use crate::simulation::client::holder::ExtensionResult;
+use crate::simulation::faults::MAX_WAIT;
+use crate::simulation::scenarios::Scenario;
 use crate::simulation::time::{MS, Nanos, SECOND};
-use crate::simulation::world::{Event, Node, World};
+use crate::simulation::world::{Event, World};
 
+/// What the checks know about one lease.
+pub struct LeaseRecord {
+    pub lease: Arc<SharedLease>,
+    pub client: usize,
+    /// Set when the engine writes an extension, and cleared when it reports the result.
+    pub is_extending: bool,
+    /// Whether the driver was descheduled while releasing the lease. Some connections may have opened too late.
+    pub is_released_late: bool,
+    is_renewed: bool,
+    /// The shortest TTL that the holder has requested. An extension may take half its TTL.
+    shortest_ttl: Ttl,
+    /// When the holder left the release to the driver, by the client's clock.
+    abandoned_at: Option<Instant>,
+    release: Option<ReleaseStart>,
+    /// Whether a quorum had the lock on release. `None` unless the holder itself releases it as a lease.
+    was_on_quorum: Option<bool>,
+}
+
+/// When the release of a lease began.
+#[derive(Clone, Copy)]
+struct ReleaseStart {
+    true_time: Nanos,
+    local_time: Instant,
+}
+
+impl LeaseRecord {
+    pub fn expires_at(&self) -> Instant {
+        self.lease.with(|state| state.expires_at())
+    }
+}
+
+/// The state of the world at the start of an explicit extension.
+pub struct ExtensionRecord {
+    pub op: usize,
+    pub lock_state: Arc<LockState>,
+    pub ttl: Ttl,
+    /// The lock's deadline, if the caller knows it.
+    pub valid_until: Option<Instant>,
+    pub start: Start,
+    pub local_start: Instant,
+    /// How many masters had the lock, and how many had ever granted it.
+    pub held_at_start: usize,
+    pub grants_at_start: usize,
+    /// The masters that lacked the lock and could say so: they were healthy, and the client knew that.
+    witnesses: Vec<usize>,
+    driver_delay_before: Nanos,
+}
+
+/// The life cycle of a lease.
 impl World {
-    pub fn record_lease_event(&mut self, op: usize, event: &LeaseEvent) {
-        let record = self.leases.records.get_mut(&op).unwrap();
-        let client = self.workers[record.worker].client;
-        match *event {
-            LeaseEvent::ExtensionAttempt { was_extended, began } => {
-                record.is_extending = false;
-                let ends = [record.abandoned_at, record.released_at.map(|(shown, _)| shown)];
-                let end = ends.into_iter().flatten().min();
-                self.history.extensions += u64::from(was_extended);
-                self.hash_result(&(op, was_extended));
-                self.log(|| format!("op {op}: lease extension requested, granted {was_extended}"));
-                if end.is_some_and(|end| began > end) {
-                    self.violation(
-                        Violation::ExtendedAfterRelease,
-                        &format!("op {op}: an extension began after the lease was given up"),
-                    );
-                }
-                if !was_extended && end.is_none() {
-                    self.check_failed_extension(op, client, began);
-                }
-            }
-            LeaseEvent::Lost(reason) => {
-                self.history.losses += 1;
-                self.log(|| format!("op {op}: LOST, {reason:?}"));
-                // A loss that only the release detects is reported with its replies. The holder has stopped by then.
-                if self.was_released_earlier(op) {
-                    self.check_alarm(op, reason);
-                } else {
-                    self.check_notified(op);
-                }
-            }
-        }
-    }
-
-    /// Checks that the release of a lease had a reason to report its loss.
-    fn check_alarm(&mut self, op: usize, reason: Reason) {
-        let LeaseRecord { lease, released_at, .. } = &self.leases.records[&op];
-        let left = lease.with(|state| state.expires_at()).since(released_at.unwrap().0);
-        let was_deleted = self.was_deleted(&lease.lock_state().resources, &lease.lock_state().key);
-        if !left.is_zero() && !was_deleted && self.plan.violated_assumption.is_none() {
-            self.violation(Violation::FalseAlarm, &format!("op {op}: {reason:?}, with {left:?} of validity left"));
-        }
-    }
-
-    /// Checks that an extension that began at this time, and failed, had a reason.
-    fn check_failed_extension(&mut self, op: usize, client: usize, began: Instant) {
-        let lease = Arc::clone(&self.leases.records[&op].lease);
-        let (ttl, lost_at, lock_state) =
-            (lease.with(|state| state.ttl()), lease.with(|state| state.lost_at()), lease.lock_state());
-        let enough = 16 * self.plan.longest_delay();
-        let asked = lease.with(|state| state.capped(began, self.leases.records[&op].shortest_ttl));
-        let had_time = asked.ms * MS / 2 > enough && began.after(Duration::from_nanos(enough)) < lost_at;
-        let was_paused = self.clients[client].total_paused > 0 || self.clients[client].paused_at > 0;
-        let is_late = self.max_driver_delay() > 0 || self.plan.late_per_mille > 0 || self.plan.blocked_extensions > 0.0;
-        let since = self.now().saturating_sub(ttl.ms * MS);
-        let has_it = |master: &usize| {
-            let has =
-                |resource: &Vec<u8>| self.has_had(*master, resource, &lock_state.key, self.true_time(client, began));
-            lock_state.resources.iter().all(has) && self.was_healthy(client, *master, since)
+    pub fn record_lease(&mut self, op: usize, lease: &Arc<SharedLease>) {
+        let record = LeaseRecord {
+            lease: Arc::clone(lease),
+            client: self.history.ops[op].client,
+            is_extending: false,
+            is_released_late: false,
+            is_renewed: false,
+            shortest_ttl: lease.with(|state| state.ttl()),
+            abandoned_at: None,
+            release: None,
+            was_on_quorum: None,
         };
-        let having = (0..self.nodes.len()).filter(has_it).count();
-        let is_healthy = having >= quorum::majority(self.nodes.len()) && self.plan.violated_assumption.is_none();
-        if is_healthy && had_time && !was_paused && !is_late {
-            self.violation(
-                Violation::NotExtended,
-                &format!("op {op}: {having} masters have the lock, and it was not extended"),
-            );
+        self.history.leases.insert(op, record);
+    }
+
+    pub fn lease_record(&mut self, op: usize) -> &mut LeaseRecord {
+        self.history.leases.get_mut(&op).unwrap()
+    }
+
+    /// Records that a lease is renewed from now on, for at most `max_hold`.
+    pub fn record_renewing(&mut self, op: usize, max_hold: Option<Duration>) {
+        self.lease_record(op).is_renewed = true;
+        if let Some(max_hold) = max_hold {
+            let client = self.history.ops[op].client;
+            let at = self.true_time(client, self.local_time(client).after(max_hold));
+            self.schedule(at, Event::CheckMaxHold { op });
         }
     }
 
-    /// Checks that the holder of a renewed lease is notified of a loss before the lease expires.
-    pub fn check_notified(&mut self, op: usize) {
-        let Some(LeaseRecord { lease, worker, is_renewed: true, .. }) = self.leases.records.get(&op) else { return };
-        let client = self.workers[*worker].client;
-        let expires_at = lease.with(|state| state.expires_at());
-        let driver_resumes_at = self.clients[client].paused_until.max(self.leases.drivers[client].descheduled_until);
-        // No timer fires while the machine is suspended. A wait ends within a second after that.
-        let asleep = if self.plan.has_suspends() { SECOND } else { 0 };
-        let is_excused = driver_resumes_at + asleep >= self.true_time(client, expires_at);
-        let late = self.local_time(client).since(expires_at);
-        if self.local_time(client) >= expires_at && !is_excused {
-            self.violation(Violation::LateLossNotification, &format!("op {op}: {late:?} after expiry"));
-        }
+    pub fn is_renewed(&self, op: usize) -> bool {
+        self.history.leases[&op].is_renewed
     }
 
-    /// Whether the holder was notified of the expiry. Only relevant for renewed leases.
-    pub fn was_notified(&self, op: usize) -> bool {
-        self.leases
-            .records
-            .get(&op)
-            .is_none_or(|record| !record.is_renewed || record.lease.with(|state| state.has_ended()))
+    /// Records that the holder leaves the release to the driver.
+    pub fn record_abandoned(&mut self, op: usize) {
+        self.lease_record(op).abandoned_at = Some(self.local_time(self.history.ops[op].client));
     }
 
-    pub fn record_released(&mut self) {
-        let now = self.now();
-        for op in std::mem::take(&mut self.leases.held) {
-            let record = &self.leases.records[&op];
-            if record.lease.with(|state| state.has_release_begun()) {
-                let shown = self.local_time(self.workers[record.worker].client);
-                self.leases.records.get_mut(&op).unwrap().released_at = Some((shown, now));
-            } else {
-                self.leases.held.push(op);
-            }
-        }
+    /// Records that the holder is about to release its lock as a lease.
+    pub fn record_lease_release(&mut self, op: usize) {
+        let masters = self.count_masters_with(self.history.leases[&op].lease.lock_state());
+        self.lease_record(op).was_on_quorum = Some(masters >= self.quorum());
     }
 
-    /// The release of a plain lock begins.
+    /// Records that the holder is about to release its lock by its value alone.
     pub fn record_plain_release(&mut self, op: usize) {
         self.history.ops[op].is_released_by_key = true;
-        let (record, now) = (&self.leases.records[&op], self.now());
-        let shown = self.local_time(self.workers[record.worker].client);
-        self.leases.records.get_mut(&op).unwrap().released_at.get_or_insert((shown, now));
-    }
-
-    /// Records that the holder is releasing a lease.
-    pub fn record_lease_release(&mut self, op: usize) {
-        let lock_state = self.leases.records[&op].lease.lock_state();
-        let has_it = |node: &&Node| lock_state.resources.iter().all(|name| node.master.has(name, &lock_state.key));
-        let is_gone = self.nodes.iter().filter(has_it).count() < quorum::majority(self.nodes.len());
-        self.leases.records.get_mut(&op).unwrap().was_gone = Some(is_gone);
-    }
-
-    /// Handles the completed release of a lease.
-    pub fn end_lease(&mut self, op: usize, key: &[u8], replies: &[ReleaseReply], driver_delay_before: Nanos) {
-        if self.leases.records[&op].was_gone.is_some() {
-            self.check_release_time(op);
+        if self.history.leases[&op].release.is_none() {
+            self.record_release_begun(op);
         }
-        let (record, Op { client, began, .. }) = (&self.leases.records[&op], &self.history.ops[op]);
-        let is_heard = (0..self.nodes.len()).all(|master| self.was_healthy(*client, master, *began));
-        let is_in_time = self.local_time(*client) < record.lease.with(|state| state.expires_at());
-        if record.was_gone == Some(true) && is_heard && is_in_time && record.lease.with(|state| state.loss()).is_none()
-        {
+    }
+
+    pub fn record_release_begun(&mut self, op: usize) {
+        let local_time = self.local_time(self.history.ops[op].client);
+        self.lease_record(op).release = Some(ReleaseStart { true_time: self.now(), local_time });
+    }
+
+    /// Whether the release of a lease began before this instant.
+    pub fn was_released_earlier(&self, op: usize) -> bool {
+        self.history.leases[&op].release.is_some_and(|release| release.true_time < self.now())
+    }
+
+    /// Checks that a holder's completed release of its lease was quick, and reported a loss if there was one.
+    pub fn check_lease_release(&mut self, op: usize) {
+        let record = &self.history.leases[&op];
+        let Some(was_on_quorum) = record.was_on_quorum else { return };
+        let call = &self.history.ops[op];
+        let took = self.running_time(call.client, call.start);
+
+        let could_tell =
+            self.count_healthy(call) == self.nodes.len() && self.local_time(call.client) < record.expires_at();
+        if !was_on_quorum && could_tell && record.lease.with(|state| state.loss()).is_none() {
             self.violation(
                 Violation::SilentLoss,
                 &format!("op {op}: no quorum had the lock, but no loss was reported"),
             );
         }
-        let late = self.total_driver_delay(self.history.ops[op].client) - driver_delay_before;
-        self.history.allow(op, late);
-        self.record_unlocked(op, key, replies);
+        if took > SECOND.max(self.plan.socket_timeout + MS) {
+            self.violation(Violation::SlowRelease, &format!("op {op}: its release took {} ms", took / MS));
+        }
+    }
+}
+
+/// Loss notifications.
+impl World {
+    /// Records that the engine notified a holder of a loss.
+    pub fn record_loss(&mut self, op: usize, reason: Reason) {
+        self.stats.losses += 1;
+        self.log(|| format!("op {op}: LOST, {reason:?}"));
+        // A loss that only the release detects is reported with its replies. The holder has stopped by then.
+        if self.was_released_earlier(op) {
+            self.check_loss_is_real(op, reason);
+        } else {
+            self.check_notice_is_early(op);
+        }
     }
 
-    /// The engine wrote a request to extend a lock.
-    pub fn record_extending(&mut self, conn: usize, key: &[u8]) {
-        let Some(&op) = self.leases.ops.get(key) else { return };
-        let is_over = self.was_released_earlier(op);
-        let record = self.leases.records.get_mut(&op).unwrap();
-        if !std::mem::replace(&mut record.is_extending, true) {
+    /// Checks that a release reports a loss only if the lease had expired or was deleted.
+    fn check_loss_is_real(&mut self, op: usize, reason: Reason) {
+        let record = &self.history.leases[&op];
+        let remaining = record.expires_at().since(record.release.unwrap().local_time);
+        let lock_state = record.lease.lock_state();
+        if !remaining.is_zero()
+            && !self.was_deleted(&lock_state.resources, &lock_state.key)
+            && self.plan.assumptions_hold()
+        {
+            self.violation(Violation::FalseAlarm, &format!("op {op}: {reason:?}, with {remaining:?} of validity left"));
+        }
+    }
+
+    /// Checks that a lease which has just run out did not do so without notice.
+    pub fn check_expiry_was_announced(&mut self, op: usize) {
+        if !self.history.leases[&op].lease.with(|state| state.has_ended()) {
+            self.check_notice_is_early(op);
+        }
+    }
+
+    /// Checks that a renewed lease has not expired yet, unless its driver could not run at the time.
+    fn check_notice_is_early(&mut self, op: usize) {
+        let record = &self.history.leases[&op];
+        let now = self.local_time(record.client);
+        if !record.is_renewed || now < record.expires_at() {
+            return;
+        }
+        let mut running_since = self.driver_resumes_at(record.client);
+        if self.plan.scenario == Scenario::Suspends {
+            running_since += MAX_WAIT;
+        }
+        if running_since < self.true_time(record.client, record.expires_at()) {
+            self.violation(
+                Violation::LateLossNotification,
+                &format!("op {op}: {:?} after expiry", now.since(record.expires_at())),
+            );
+        }
+    }
+
+    /// Checks that a holder which has not seen its lock expire is at most one wait behind.
+    pub fn check_expiry_noticed(&mut self, op: usize) {
+        let record = &self.history.leases[&op];
+        let due = self.true_time(record.client, record.expires_at()).max(self.clients[record.client].paused_at);
+        let late = self.now().saturating_sub(due);
+        if late > MAX_WAIT + MS {
+            self.violation(Violation::ExpiryUnnoticed, &format!("op {op} had expired {} ms before", late / MS));
+        }
+    }
+}
+
+/// Extensions and renewals.
+impl World {
+    /// Records the start of an explicit extension.
+    pub fn record_extending(
+        &mut self,
+        op: usize,
+        lock_state: &Arc<LockState>,
+        ttl: Ttl,
+        valid_until: Option<Instant>,
+    ) -> ExtensionRecord {
+        let Op { client, worker, .. } = self.history.ops[op];
+        self.log(|| format!("worker {worker} extends, op {op}"));
+        self.record_change(op);
+        let record = self.lease_record(op);
+        if ttl.ms < record.shortest_ttl.ms {
+            record.shortest_ttl = ttl;
+        }
+
+        let is_witness = |&master: &usize| {
+            let (_, health) = &self.clients[client].healths[master];
+            !self.has_lock(master, lock_state) && health.is_healthy() && self.was_healthy(client, master, self.now())
+        };
+        ExtensionRecord {
+            op,
+            lock_state: Arc::clone(lock_state),
+            ttl,
+            valid_until,
+            start: self.start_of_call(client),
+            local_start: self.local_time(client),
+            held_at_start: self.count_masters_with(lock_state),
+            grants_at_start: self.count_grants(op, &lock_state.key),
+            witnesses: self.masters().filter(is_witness).collect(),
+            driver_delay_before: self.total_driver_delay(client),
+        }
+    }
+
+    /// Records that the engine wrote a command that extends a lock.
+    pub fn record_extension_written(&mut self, conn: usize, key: &[u8]) {
+        let op = self.history.rounds[key].op;
+        if !self.history.leases[&op].is_extending {
+            self.lease_record(op).is_extending = true;
             self.record_change(op);
         }
-        if is_over && !self.may_delay_writes(conn) {
+        if self.was_released_earlier(op) && !self.may_delay_writes(conn) {
             self.violation(
                 Violation::ExtendedAfterRelease,
                 &format!("op {op} is extended on connection {conn} after its release"),
@@ -175,127 +266,176 @@ impl World {
         }
     }
 
-    /// Records the TTL that a holder requested for an extension.
-    pub fn record_ttl(&mut self, op: usize, ttl: Ttl) {
-        let shortest = &mut self.leases.records.get_mut(&op).unwrap().shortest_ttl;
-        *shortest = std::cmp::min_by_key(*shortest, ttl, |ttl| ttl.ms);
+    /// Records the result of a lease's extension or renewal, which began at the local time `began`.
+    pub fn record_lease_extension(&mut self, op: usize, was_extended: bool, began: Instant) {
+        self.stats.extensions += u64::from(was_extended);
+        self.hash_result(&(op, was_extended));
+        self.log(|| format!("op {op}: lease extension requested, granted {was_extended}"));
+
+        let record = self.lease_record(op);
+        record.is_extending = false;
+        let released_at = record.release.map(|release| release.local_time);
+        match record.abandoned_at.into_iter().chain(released_at).min() {
+            Some(ended_at) if began > ended_at => {
+                self.violation(
+                    Violation::ExtendedAfterRelease,
+                    &format!("op {op}: an extension began after the lease was given up"),
+                );
+            }
+            None if !was_extended => self.check_failed_extension(op, began),
+            _ => {}
+        }
     }
 
-    /// Whether the release of a lock has begun.
-    fn is_being_released(&self, op: usize) -> bool {
-        self.leases.records.get(&op).is_some_and(|record| record.released_at.is_some())
+    /// Records that a plain lock was extended, so that its holder relies on `lease` for longer.
+    pub fn record_plain_extension(
+        &mut self,
+        extension: &ExtensionRecord,
+        extended: &Extended,
+        lease: &Arc<SharedLease>,
+    ) {
+        let op = extension.op;
+        self.stats.extensions += 1;
+        self.hash_result(&(op, extended.validity_ms));
+        self.log(|| format!("op {op}: EXTENDED for {} ms", extended.validity_ms));
+        self.check_not_revived(extension);
+        self.check_validity(op, extended.validity_ms, extended.expires_at);
+        self.safety.remove_holder(&extension.lock_state.key);
+        self.add_holder(op, lease);
     }
 
-    /// Whether the release of a lease had begun before this moment.
-    pub fn was_released_earlier(&self, op: usize) -> bool {
-        let released_at = self.leases.records.get(&op).and_then(|record| record.released_at);
-        released_at.is_some_and(|(_, at)| at < self.now())
+    /// Checks that a lease's extension did not fail although a healthy quorum had the lock.
+    fn check_failed_extension(&mut self, op: usize, began: Instant) {
+        let LeaseRecord { ref lease, client, shortest_ttl, .. } = self.history.leases[&op];
+        let requested_ttl = lease.with(|state| state.capped(began, shortest_ttl));
+        let finished_by = began.after(Duration::from_nanos(self.plan.time_to_attempt()));
+        let had_time =
+            self.plan.ttl_covers_latency(requested_ttl.ms) && finished_by < lease.with(|state| state.lost_at());
+        let may_be_delayed = self.was_ever_paused(client)
+            || !self.are_drivers_prompt()
+            || self.plan.late_per_mille > 0
+            || self.plan.scenario == Scenario::BlockedEventLoop;
+        if !had_time || may_be_delayed || !self.plan.assumptions_hold() {
+            return;
+        }
+
+        let one_ttl_ago = self.now().saturating_sub(lease.with(|state| state.ttl()).ms * MS);
+        let could_extend = |&master: &usize| {
+            let facts = self.facts_of(op, &lease.lock_state().key, master);
+            let was_granted_before = facts.iter().all(|facts| facts.last_granted_at <= self.true_time(client, began));
+            self.has_lock(master, lease.lock_state())
+                && was_granted_before
+                && self.was_healthy(client, master, one_ttl_ago)
+        };
+        let masters = self.masters().filter(could_extend).count();
+        if masters >= self.quorum() {
+            self.violation(
+                Violation::NotExtended,
+                &format!("op {op}: {masters} masters have the lock, and it was not extended"),
+            );
+        }
     }
 
-    /// A lease has reached `max_hold`.
+    /// Checks the duration and the result of an explicit extension, whose caller was blocked for `blocked`.
+    pub fn check_extension(&mut self, extension: &ExtensionRecord, result: &ExtensionResult, blocked: Nanos) {
+        let op = extension.op;
+        let mut bound = self.plan.extension_bound(extension.ttl.ms);
+        if matches!(result, ExtensionResult::Lease(_)) {
+            // The extension may have to wait for a renewal.
+            let driver_delay = self.total_driver_delay(self.history.ops[op].client) - extension.driver_delay_before;
+            bound += blocked + self.lease_bound() + driver_delay;
+        }
+        self.check_duration(op, extension.start, bound);
+
+        let key = &extension.lock_state.key;
+        match result {
+            ExtensionResult::Plain(Ok(extended)) => self.check_extension_replies(op, key, &extended.replies),
+            ExtensionResult::Plain(Err(replies)) => {
+                self.check_extension_replies(op, key, replies);
+                let without_lock =
+                    replies.iter().filter(|reply| matches!(reply, Ok(Extension::Taken | Extension::Absent)));
+                if !self.rules_out_quorum(without_lock.count()) {
+                    self.check_no_loss_missed(extension);
+                }
+            }
+            ExtensionResult::Lease(Ok(())) => self.check_not_revived(extension),
+            ExtensionResult::Lease(Err(Reason::Unavailable)) => self.check_no_loss_missed(extension),
+            ExtensionResult::Lease(Err(_)) => {}
+        }
+    }
+
+    /// Checks that an extension which reported an outage could not have confirmed a loss instead.
+    fn check_no_loss_missed(&mut self, extension: &ExtensionRecord) {
+        let ExtensionRecord { op, start, .. } = *extension;
+        let LeaseRecord { client, is_renewed, release, .. } = self.history.leases[&op];
+        let finished_by = extension.local_start.after(Duration::from_nanos(self.plan.time_to_attempt()));
+        let had_time = self.plan.ttl_covers_latency(extension.ttl.ms)
+            && extension.valid_until.is_none_or(|until| finished_by < until);
+        let was_paused = self.clients[client].total_paused > start.total_paused || self.is_paused(client);
+        // After a release, the extension contacts no more masters.
+        let is_released = extension.lock_state.status().is_releasing() || release.is_some();
+        if !had_time || was_paused || is_released || is_renewed || !self.plan.assumptions_hold() {
+            return;
+        }
+
+        let witnesses =
+            extension.witnesses.iter().filter(|&&master| self.faulty_until[client][master] < start.at).count();
+        if self.rules_out_quorum(witnesses) {
+            self.violation(
+                Violation::ExtendMissedLoss,
+                &format!("op {op}: {witnesses} masters had lost the lock, but an outage was reported"),
+            );
+        }
+    }
+
+    fn rules_out_quorum(&self, masters_without_lock: usize) -> bool {
+        self.nodes.len() - masters_without_lock < self.quorum()
+    }
+}
+
+/// `min_hold` and `max_hold`.
+impl World {
+    /// Records that the lease of `op` keeps other clients out for `min_hold_ms` from now.
+    pub fn record_min_hold(&mut self, op: usize, min_hold_ms: u64) {
+        self.history.ops[op].min_hold_ms = min_hold_ms;
+        // The client's and the masters' clocks may each be fast, and each side rounds to milliseconds.
+        let shortest = (min_hold_ms * MS / 100 * 98).saturating_sub(2 * MS);
+        self.schedule_in(shortest, Event::CheckMinHold { op });
+    }
+
+    /// Checks that a quorum still has a lock just before its `min_hold` elapses.
+    pub fn check_min_hold(&mut self, op: usize) {
+        let call = &self.history.ops[op];
+        let masters = self.count_masters_with(self.history.leases[&op].lease.lock_state());
+        if masters < self.quorum() && !call.is_released_by_key && self.plan.is_ideal(call.ttl_ms) {
+            self.violation(Violation::MinHoldIgnored, &format!("op {op}: {masters} masters have the lock"));
+        }
+    }
+
+    /// Checks that a lease has ended when its `max_hold` elapses.
     pub fn check_max_hold(&mut self, op: usize) {
-        let LeaseRecord { lease, worker, .. } = &self.leases.records[&op];
-        let (lease, client) = (Arc::clone(lease), self.workers[*worker].client);
-        let left = lease.with(|state| state.remaining(self.local_time(client)));
-        if left > Duration::ZERO {
-            self.violation(Violation::MaxHoldExceeded, &format!("op {op}: {left:?} are left of its lease"));
+        let LeaseRecord { ref lease, client, .. } = self.history.leases[&op];
+        let remaining = lease.with(|state| state.remaining(self.local_time(client)));
+        if remaining > Duration::ZERO {
+            self.violation(Violation::MaxHoldExceeded, &format!("op {op}: {remaining:?} are left of its lease"));
         }
-        // The holder may still extend the lease explicitly.
-        let at = self.now() + self.lease_bound() + 12 * self.plan.longest_delay();
         let driver_delay_before = self.total_driver_delay(client);
-        self.schedule(at, Event::CheckMaxHoldReleased { op, driver_delay_before });
+        self.schedule_in(self.time_to_end_lease(), Event::CheckMaxHoldReleased { op, driver_delay_before });
     }
 
-    /// Checks that reachable masters no longer have the lock, unless the driver was descheduled.
+    /// Checks that the key is gone some time after `max_hold`, unless the driver was descheduled.
     pub fn check_max_hold_released(&mut self, op: usize, driver_delay_before: Nanos) {
-        let LeaseRecord { lease, worker, .. } = &self.leases.records[&op];
-        let (key, client) = (lease.lock_state().key.clone(), self.workers[*worker].client);
-        let at = self.clients[client].paused_until + self.lease_bound() + 12 * self.plan.longest_delay();
-        if self.now() < at {
-            return self.schedule(at, Event::CheckMaxHoldReleased { op, driver_delay_before });
-        }
-        if self.total_driver_delay(client) == driver_delay_before {
+        let LeaseRecord { ref lease, client, .. } = self.history.leases[&op];
+        let key = lease.lock_state().key.clone();
+        let due = self.clients[client].paused_until + self.time_to_end_lease();
+        if self.now() < due {
+            self.schedule(due, Event::CheckMaxHoldReleased { op, driver_delay_before });
+        } else if self.total_driver_delay(client) == driver_delay_before {
             self.check_key_gone(&key);
         }
     }
 
-    /// Whether the lease is renewed.
-    pub fn is_renewed(&self, op: usize) -> bool {
-        self.leases.records.get(&op).is_some_and(|record| record.is_renewed)
-    }
-
-    /// Whether a lock is renewed, or is being extended explicitly.
-    pub fn is_extended(&self, op: usize) -> bool {
-        self.leases.records.get(&op).is_some_and(|record| record.is_renewed)
-            || self.extensions.iter().any(|each| each.op == op)
-    }
-
-    /// Whether the driver was descheduled while releasing the lease.
-    pub fn was_released_late(&self, op: usize) -> bool {
-        self.leases.records.get(&op).is_some_and(|record| record.is_released_late)
-    }
-
-    /// Checks that a holder learns within a second that its lock has expired.
-    pub fn check_slept(&mut self, worker: usize, hold: &Hold) {
-        let client = &self.clients[self.workers[worker].client];
-        let expires_at = hold.lease.with(|state| state.expires_at());
-        let due = self.when_over(worker, expires_at).max(client.paused_at);
-        let late = self.now().saturating_sub(due);
-        if hold.expiry_check_at.is_some() && late > SECOND + MS {
-            self.violation(Violation::ExpiryUnnoticed, &format!("op {} had expired {} ms before", hold.op, late / MS));
-        }
-    }
-
-    /// Returns the masters that have a different lock value or none, and can report that: they are healthy, and the
-    /// client knows it.
-    pub fn masters_that_lost(&self, client: usize, lock_state: &LockState) -> Vec<usize> {
-        let has = |master: usize, resource: &Vec<u8>| self.nodes[master].master.has(resource, &lock_state.key);
-        let lost = |&master: &usize| !lock_state.resources.iter().all(|resource| has(master, resource));
-        let is_known = |master: usize| self.clients[client].healths[master].1.is_healthy();
-        let reached = |&master: &usize| is_known(master) && self.was_healthy(client, master, self.now());
-        (0..self.nodes.len()).filter(lost).filter(reached).collect()
-    }
-
-    /// Checks that an extension reports a loss if enough masters can confirm the loss in time.
-    pub fn check_heard(&mut self, extension: &PendingExtension, was_heard: bool, how: &str) {
-        let PendingExtension { op, ttl, worker, began, .. } = *extension;
-        let client = self.workers[worker].client;
-        let needed = self.nodes.len() - quorum::majority(self.nodes.len()) + 1;
-        let enough = 16 * self.plan.longest_delay();
-        let had_time =
-            ttl.ms * MS / 2 > enough && self.plan.timeouts_cover_latency() && !self.plan.has_small_send_buffer();
-        let until = extension.valid_until.map_or(Duration::MAX, Instant::since_zero);
-        let in_time = until.saturating_sub(Duration::from_nanos(enough)) > extension.began_shown.since_zero();
-        let untroubled = |&&master: &&usize| self.faulty_until[client][master] < began;
-        let could = extension.masters_without_lock.iter().filter(untroubled).count();
-        let paused = self.clients[client].total_paused > extension.paused_before || self.is_paused(client);
-        // After a release, the extension contacts no more masters. The release may also delete the key before the
-        // extension arrives.
-        let goes_on = !extension.lock_state.status().is_releasing() && !self.is_being_released(op);
-        let counts = had_time
-            && in_time
-            && !paused
-            && goes_on
-            && !extension.is_renewed
-            && self.plan.violated_assumption.is_none();
-        if counts && could >= needed && !was_heard {
-            let what = format!("op {op}: {could} masters had lost the lock, but the result is {how}");
-            self.violation(Violation::ExtendMissedLoss, &what);
-        }
-    }
-
-    /// Records that the lease of `op` keeps other clients out for `min_hold_ms` from now.
-    pub fn record_min_hold(&mut self, op: usize, min_hold_ms: u64) {
-        self.history.ops[op].min_hold_ms = min_hold_ms;
-        let at = self.now() + (min_hold_ms * MS / 100 * 98).saturating_sub(2 * MS);
-        self.schedule(at, Event::CheckMinHold { op });
-    }
-
-    pub fn check_min_hold(&mut self, op: usize) {
-        let Op { resources, keys, is_released_by_key, ttl_ms, .. } = &self.history.ops[op];
-        let having = keys.last().map_or(0, |key| self.masters_with(resources, key));
-        if having < quorum::majority(self.nodes.len()) && !is_released_by_key && self.is_ideal(*ttl_ms) {
-            self.violation(Violation::MinHoldIgnored, &format!("op {op}: {having} masters have the lock"));
-        }
+    fn time_to_end_lease(&self) -> Nanos {
+        self.lease_bound() + self.plan.time_to_deliver()
     }
 }

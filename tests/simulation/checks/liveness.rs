@@ -1,141 +1,159 @@
-//! Checks that calls finish in time.
+//! Checks that calls finish in time, and that a free lock is acquired.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use redlock::engine::release::ReleaseReply;
 use redlock::engine::request::{Retry, Vote};
-use redlock::quorum;
 use redlock::timing::REPLY_TIMEOUT;
-use redlock::wire::script::Grant;
+use redlock::wire::script::{Grant, Release};
 
 use crate::simulation::checks::Violation;
-use crate::simulation::checks::history::Op;
-use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
+use crate::simulation::checks::bounds::with_clock_drift;
+use crate::simulation::checks::history::{Op, Start};
+use crate::simulation::network::MAX_PACKET_GAP;
+use crate::simulation::scenarios::Scenario;
+use crate::simulation::time::{MS, Nanos, as_nanos};
 use crate::simulation::world::World;
 
+/// The round trips to open a connection, including a handshake that falls back to RESP2, with a tuned margin.
+const CONNECT_ROUND_TRIPS: u64 = 6;
+/// A fencing token may take a wait as long as the first round, and a second round whose script must be resent.
+const TOKEN_ROUND_TRIPS: u64 = 3;
+/// Joining the queue takes a command to enable tracking, the queue script, and a read of the wake-up key.
+const QUEUE_ROUND_TRIPS: u64 = 3;
+
 impl World {
-    /// Checks how long a holder has waited for the release of its lease, while its process was running.
-    pub fn check_release_time(&mut self, op: usize) {
-        let Op { client, began_local, paused_before, .. } = self.history.ops[op];
+    /// How long a client has been running since `start`, by its own clock.
+    pub fn running_time(&self, client: usize, start: Start) -> Nanos {
         let client = &self.clients[client];
-        let paused = (client.total_paused - paused_before) / 100 * 101;
-        let took = (client.clock.monotonic() - began_local).saturating_sub(paused);
-        if took > SECOND.max(self.plan.socket_timeout + MS) {
-            self.violation(Violation::SlowRelease, &format!("op {op}: its release took {} ms", took / MS));
-        }
+        let paused = with_clock_drift(client.total_paused - start.total_paused);
+        (client.clock.monotonic() - start.monotonic).saturating_sub(paused)
     }
 
-    pub fn check_deadline(&mut self, op: usize) {
-        let Op { worker, began_local, paused_before, bound, .. } = self.history.ops[op];
-        self.check_duration(worker, began_local, paused_before, bound, "an operation");
+    /// Checks the duration of the current call of `op`, during which the driver was descheduled for `driver_delay`.
+    pub fn check_deadline(&mut self, op: usize, driver_delay: Nanos) {
+        let Op { start, bound, .. } = self.history.ops[op];
+        self.check_duration(op, start, bound + driver_delay);
     }
 
-    pub fn check_duration(&mut self, worker: usize, began: Nanos, paused_before: Nanos, bound: Nanos, what: &str) {
-        let client = &self.clients[self.workers[worker].client];
-        let took = client.clock.monotonic() - began;
-        let paused = (client.total_paused - paused_before) / 100 * 101;
-        if took > bound + paused + MS {
-            let what = format!("{what} of worker {worker} took {} ms of {} ms", took / MS, (bound + paused) / MS);
-            self.violation(Violation::DeadlineExceeded, &what);
-        }
-    }
-
-    /// Checks that a failed, uncontended call contacted a quorum, if a healthy, low-latency quorum existed.
-    pub fn check_asked(&mut self, op: usize, votes: &[Vote]) {
-        let (entry, quorum) = (&self.history.ops[op], quorum::majority(self.nodes.len()));
-        let client = &self.clients[entry.client];
-        let paused = client.total_paused > entry.paused_before || client.paused_at >= entry.began;
-        let enough = 16 * self.plan.longest_delay();
-        let had_time = self.driver_delay_during(entry) == 0
-            && entry.ttl_ms * MS / 2 > enough
-            && (enough < as_nanos(REPLY_TIMEOUT)
-                || !matches!(entry.retry, Retry::Until(timeout) if as_nanos(timeout) <= enough));
-        if entry.is_cancelled
-            || paused
-            || !had_time
-            || self.plan.violated_assumption.is_some()
-            || votes.contains(&Ok(Grant::Refused))
-        {
-            return;
-        }
-        let conns = entry.keys.iter().filter_map(|key| self.history.rounds.get(key)).flat_map(|round| &round.conns);
-        let asked: BTreeSet<usize> = conns.map(|&conn| self.conns[conn].master).collect();
-        let well = (0..votes.len()).filter(|&master| self.was_healthy(entry.client, master, entry.began)).count();
-        if well >= quorum && asked.len() < quorum {
-            let what = format!("op {op} contacted {asked:?}, but {well} masters were healthy: {votes:?}");
-            self.violation(Violation::QuorumNotContacted, &what);
-        }
-    }
-
-    /// Checks that a release is confirmed promptly if a healthy, low-latency quorum exists. A lease release may wait
-    /// for an extension, and any release may wait for a connection.
-    pub fn check_held_up(&mut self, op: usize) {
-        let entry = &self.history.ops[op];
-        let client = &self.clients[entry.client];
-        let paused = client.total_paused > entry.paused_before || client.paused_at >= entry.began;
-        if paused
-            || self.plan.violated_assumption.is_some()
-            || self.plan.late_per_mille > 0
-            || self.max_driver_delay() > 0
-            || self.is_extended(op)
-            || !entry.is_connected
-        {
-            return;
-        }
-        let near = (0..self.nodes.len()).filter(|&master| self.was_healthy(entry.client, master, entry.began));
-        let (near, took) = (near.count(), self.now() - entry.began);
-        if near >= quorum::majority(self.nodes.len()) && took > 16 * self.plan.longest_delay() + entry.backlog {
+    /// Checks that a call took at most `bound`, plus a millisecond for rounding.
+    pub fn check_duration(&mut self, op: usize, start: Start, bound: Nanos) {
+        let took = self.running_time(self.history.ops[op].client, start);
+        if took > bound + MS {
             self.violation(
-                Violation::ReleaseBlockedByMinority,
-                &format!("op {op}: a release took {} µs with {near} fast masters", took / 1000),
+                Violation::DeadlineExceeded,
+                &format!("op {op}: a call took {} ms of {} ms", took / MS, bound / MS),
             );
         }
     }
 
-    /// Checks that an acquisition takes one round trip over open connections. A few more are allowed for connecting, or
-    /// for joining the queue first after recent contention.
-    pub fn check_at_once(&mut self, op: usize, granted: bool) {
-        let entry = &self.history.ops[op];
-        let longest = self.plan.longest_delay();
-        // A token may take another wait of the same length, and a second round with a script that was not sent before.
-        let for_token = if entry.fenced { 3 } else { 0 };
-        let for_queue = if entry.progress.queue_position.load(Ordering::Relaxed) > 0 { 3 } else { 0 };
-        // After recent contention, and for a semaphore, a caller first reads whether the lock is free.
-        let was_refused = |other: &Op| other.client == entry.client && other.is_contended;
-        let remembers = self.history.ops[..op].iter().any(|other| was_refused(other) && other.overlaps(&entry.wanted));
-        let for_read = u64::from(remembers) + u64::from(self.plan.is_semaphore);
-        let round_trips = for_queue + for_read + for_token + if entry.is_connected { 1 } else { 7 };
-        if entry.is_contended || !self.is_ideal(entry.ttl_ms) {
+    /// Checks that a call that failed without a refusal contacted a quorum, if a healthy one existed.
+    pub fn check_quorum_contacted(&mut self, op: usize, votes: &[Vote]) {
+        let call = &self.history.ops[op];
+        // Even a call that is about to time out gets the reply timeout for its attempt.
+        let time_limit = match call.retry {
+            Retry::Until(timeout) => as_nanos(timeout.max(REPLY_TIMEOUT)),
+            Retry::Never | Retry::Count(_) => Nanos::MAX,
+        };
+        let had_time = self.plan.ttl_covers_latency(call.ttl_ms) && time_limit > self.plan.time_to_attempt();
+        let was_interrupted = call.is_cancelled || self.was_paused_during(call) || self.driver_delay_during(call) > 0;
+        if !had_time || was_interrupted || !self.plan.assumptions_hold() || votes.contains(&Ok(Grant::Refused)) {
             return;
         }
-        let late = self.driver_delay_during(entry);
-        let took = (self.now() - entry.began).saturating_sub(late);
-        // Each fragment takes up to 10 µs, which only matters for the long read-write lock script.
-        let fragments =
-            entry.role.map_or(0, |_| redlock::wire::shared::SCRIPT.len() / self.plan.max_fragment_bytes) as u64;
-        let allowed = round_trips * 2 * longest + fragments * MS / 100;
-        // If the driver was descheduled, the first attempt or the whole call may have timed out.
-        let elapsed = Duration::from_nanos(self.clients[entry.client].clock.monotonic() - entry.began_local);
-        let is_timed_out =
-            late > 0 && matches!(entry.retry, Retry::Until(timeout) if elapsed >= timeout.max(REPLY_TIMEOUT));
-        if !(granted || is_timed_out) || (entry.keys.len() != 1 && late == 0) || took > allowed {
-            let what = format!("op {op}: granted {granted}, {} attempts, {} µs", entry.keys.len(), took / 1000);
+
+        let conns = call.keys.iter().flat_map(|key| &self.history.rounds[key].conns);
+        let contacted: BTreeSet<usize> = conns.map(|&conn| self.conns[conn].master).collect();
+        let healthy = self.count_healthy(call);
+        if healthy >= self.quorum() && contacted.len() < self.quorum() {
+            let what = format!("op {op} contacted {contacted:?}, but {healthy} masters were healthy: {votes:?}");
+            self.violation(Violation::QuorumNotContacted, &what);
+        }
+    }
+
+    /// Checks that a release over open connections returns promptly if a quorum is healthy.
+    pub fn check_release_ignores_minority(&mut self, op: usize, replies: &[ReleaseReply]) {
+        let call = &self.history.ops[op];
+        // If the first replies disagree, a lease waits for the master that decides whether it was lost.
+        let is_split = replies.contains(&Ok(Release::Absent)) && replies.contains(&Ok(Release::Released));
+        let may_await_verdict = is_split && self.was_released_earlier(op);
+        let may_await_extension = self.is_renewed(op) || self.pending_extension(op).is_some();
+        let may_be_delayed = self.was_paused_during(call) || self.plan.late_per_mille > 0 || !self.are_drivers_prompt();
+        if may_await_verdict
+            || may_await_extension
+            || may_be_delayed
+            || !call.is_connected
+            || !self.plan.assumptions_hold()
+        {
+            return;
+        }
+
+        let healthy = self.count_healthy(call);
+        let took = self.now() - call.start.at;
+        if healthy >= self.quorum() && took > self.plan.time_to_attempt() + call.backlog {
+            let what = format!("op {op}: a release took {} µs with {healthy} fast masters", took / 1000);
+            self.violation(Violation::ReleaseBlockedByMinority, &what);
+        }
+    }
+
+    /// Checks that an uncontended acquisition succeeds in its first round, without unnecessary round trips.
+    pub fn check_uncontended_acquire(&mut self, op: usize, is_acquired: bool) {
+        let call = &self.history.ops[op];
+        if call.is_contended || !self.plan.is_ideal(call.ttl_ms) {
+            return;
+        }
+        // If the driver was descheduled, the first round or the whole call may have timed out.
+        let driver_delay = self.driver_delay_during(call);
+        let elapsed = Duration::from_nanos(self.clients[call.client].clock.monotonic() - call.start.monotonic);
+        let has_timed_out = matches!(call.retry, Retry::Until(timeout) if elapsed >= timeout.max(REPLY_TIMEOUT));
+        let is_result_expected =
+            if driver_delay > 0 { is_acquired || has_timed_out } else { is_acquired && call.keys.len() == 1 };
+
+        let took = (self.now() - call.start.at).saturating_sub(driver_delay);
+        if !is_result_expected || took > self.uncontended_bound(op) {
+            let what = format!("op {op}: acquired {is_acquired}, {} rounds, {} µs", call.keys.len(), took / 1000);
             self.violation(Violation::SlowUncontendedAcquire, &what);
         }
     }
 
-    /// Checks that every call has returned by the end of the run.
-    pub fn check_all_ended(&mut self) {
-        let running = self.history.ops.iter().position(|op| op.is_running && !self.is_paused(op.client));
-        if let Some(op) = running {
+    /// The longest that the acquisition of a free lock may take without faults.
+    fn uncontended_bound(&self, op: usize) -> Nanos {
+        let call = &self.history.ops[op];
+        let mut round_trips = 1;
+        if !call.is_connected {
+            round_trips += CONNECT_ROUND_TRIPS;
+        }
+        if call.is_fenced {
+            round_trips += TOKEN_ROUND_TRIPS;
+        }
+        if call.has_queued() {
+            round_trips += QUEUE_ROUND_TRIPS;
+        }
+        // For a semaphore, and after earlier contention, a caller first reads whether the lock is free.
+        if self.plan.is_semaphore {
+            round_trips += 1;
+        }
+        let mut earlier = self.history.ops[..op].iter().filter(|other| other.client == call.client);
+        if earlier.any(|other| other.is_contended && other.overlaps(&call.wanted)) {
+            round_trips += 1;
+        }
+
+        // Only the read lock script is long enough for the gaps between its fragments to matter.
+        let script_bytes = if call.role.is_some() { redlock::wire::shared::SCRIPT.len() } else { 0 };
+        let fragments = (script_bytes / self.plan.max_fragment_bytes) as u64;
+        self.plan.round_trips(round_trips) + fragments * MAX_PACKET_GAP
+    }
+
+    /// Checks that every call has returned by the end of the run, unless its client has crashed.
+    pub fn check_end_of_run(&mut self) {
+        if let Some(op) = self.history.ops.iter().position(|op| op.is_running && !self.is_paused(op.client)) {
             self.violation(Violation::DeadlineExceeded, &format!("op {op} never completed"));
         }
-        if self.plan.has_high_latency && self.history.acquisitions == 0 && self.history.operations() > 0 {
-            self.violation(Violation::NoProgressAtHighLatency, "no lock was acquired in the whole run");
-        }
-        if self.extensions.iter().any(|extension| !self.is_paused(self.history.ops[extension.op].client)) {
+        if self.extensions.iter().any(|pending| !self.is_paused(self.history.ops[pending.record.op].client)) {
             self.violation(Violation::DeadlineExceeded, "an extension never completed");
+        }
+        if self.plan.scenario == Scenario::HighLatency && self.stats.acquisitions == 0 && !self.history.ops.is_empty() {
+            self.violation(Violation::NoProgressAtHighLatency, "no lock was acquired in the whole run");
         }
     }
 }

@@ -1,4 +1,7 @@
 //! The checkers, which compare what the callers observed with the true time and with what the masters did.
+//!
+//! Start with `safety.rs`. The simulator reports what happens to `history.rs` and `leases.rs`, which run the checks.
+//! A check may schedule another one, but never draws a random number or changes a client, a master or the network.
 
 pub mod bounds;
 pub mod cleanup;
@@ -9,7 +12,7 @@ pub mod queue;
 pub mod replies;
 pub mod safety;
 
-/// The invariants.
+/// A kind of failure. Each comment states the invariant that was violated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Violation {
     /// Two clients never hold the same lock at the same time, each within the validity on its own clock, unless both are
@@ -85,45 +88,4 @@ pub enum Violation {
     SlowRelease,
     /// If no quorum has a lease when it is released, and all masters are reachable, the release reports the loss.
     SilentLoss,
-}
-
-#[cfg(feature = "mutants")]
-impl Violation {
-    pub const ALL: [Self; 35] = [
-        Self::TwoHolders,
-        Self::NoQuorum,
-        Self::KeyLeaked,
-        Self::SetNotRolledBack,
-        Self::ReleaseOvertookSet,
-        Self::Outlived,
-        Self::BackfillTtlTooLong,
-        Self::DeadlineExceeded,
-        Self::SetAfterDecision,
-        Self::WrongReply,
-        Self::SlowUncontendedAcquire,
-        Self::TokenOrder,
-        Self::Revived,
-        Self::ValidityOverstated,
-        Self::OutOfTurn,
-        Self::MissedWakeup,
-        Self::RetryStorm,
-        Self::RefreshWithoutBackoff,
-        Self::StillQueued,
-        Self::QuorumNotContacted,
-        Self::ExtendMissedLoss,
-        Self::NoProgressAtHighLatency,
-        Self::ExtendedAfterRelease,
-        Self::LateLossNotification,
-        Self::MaxHoldExceeded,
-        Self::ReleaseBlockedByMinority,
-        Self::BackfillMissing,
-        Self::ExpiryUnnoticed,
-        Self::NotExtended,
-        Self::FreeLockIdle,
-        Self::MinHoldIgnored,
-        Self::WriterStarves,
-        Self::FalseAlarm,
-        Self::SlowRelease,
-        Self::SilentLoss,
-    ];
 }

@@ -1,141 +1,211 @@
-//! The safety checks.
+//! The safety checks: mutual exclusion, quorum, fencing tokens and validity. Start reading here.
+//!
+//! A caller is a [`Holder`] from the moment that an acquisition or an extension succeeds, until it begins to release
+//! the lock or its lease runs out by its own clock.
+//!
+//! # What these checks trust
+//!
+//! - The engine's `Lease::remaining`, which is what a real caller sees, decides whether a lease is still valid. A lease
+//!   that lasts too long is caught here. One that ends too early is safe, and is a matter for `leases.rs`.
+//! - The simulated callers choose the quorum and the drift allowance (`drift_ms` in `client/driver.rs`). In production
+//!   the Python binding does that, and the binding is not simulated.
+//! - The simulated servers store and expire keys as Redis does. They run Rust models of the Lua scripts.
+//!
+//! # What they exempt
+//!
+//! - A lock that an operator deleted (`Fault::Delete`) after its round began. Its caller does not count as a holder, for
+//!   `TwoHolders` as well as `NoQuorum`, and its token may be out of order.
+//! - `NoQuorum` and `Revived`, in the runs that violate an assumption on purpose.
+//! - `Revived`, for a renewed lease, whose concurrent renewal may backfill masters. `NoQuorum` still applies.
+//!
+//! Nothing else is exempt, and no tolerance from `bounds.rs` applies.
+//!
+//! # When they run
+//!
+//! Two holders can only begin to overlap when one is added or extended. `TwoHolders` is checked whenever one is added,
+//! and a lease can only be extended while it is valid. `NoQuorum` is sampled after every event, rather than at the
+//! instant when a key expires. `Event::CheckKeyExpired` adds a sample shortly after each expiry.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use redlock::clock::Instant;
 use redlock::engine::request::Token;
 use redlock::engine::shared_lease::SharedLease;
-use redlock::quorum;
 
 use crate::simulation::checks::Violation;
-use crate::simulation::checks::history::Op;
-use crate::simulation::client::holder::PendingExtension;
+use crate::simulation::checks::leases::ExtensionRecord;
 use crate::simulation::faults::ViolatedAssumption;
 use crate::simulation::time::Nanos;
-use crate::simulation::world::{Node, World};
+use crate::simulation::world::World;
 
-/// A client believes that it holds a lock.
-pub struct Holder {
-    pub client: usize,
-    pub op: usize,
-    pub resources: Vec<Vec<u8>>,
-    pub key: Vec<u8>,
-    /// The belief lasts until this lease expires or is released.
-    pub lease: Arc<SharedLease>,
-    /// Unless a master changes, a quorum has the lock until then. `changes` is the number of changes at the time of
-    /// this check.
-    pub safe_until: Nanos,
-    pub changes: u64,
+/// On a busy machine, each reading advances the clock. The engine reads it at most this often between computing a
+/// validity and returning it.
+const CLOCK_READS_PER_TURN: u64 = 100;
+
+/// The state of the safety checks.
+#[derive(Default)]
+pub struct Safety {
+    holders: Vec<Holder>,
+    /// The greatest fencing token so far, by resource.
+    greatest_tokens: BTreeMap<Vec<u8>, u64>,
+    /// When an operator last deleted each resource.
+    deleted_at: BTreeMap<Vec<u8>, Nanos>,
 }
 
-impl World {
-    /// The client of `op` believes that it holds the lock until its lease ends.
-    pub fn add_holder(&mut self, op: usize, lease: &Arc<SharedLease>) {
-        let (lease, key) = (Arc::clone(lease), lease.lock_state().key.clone());
-        let Op { client, ref resources, .. } = self.history.ops[op];
-        let resources = resources.clone();
-        if self.was_deleted(&resources, &key) {
-            return;
-        }
-        let may_share = |other: &Holder| [op, other.op].iter().all(|&op| self.history.ops[op].is_reader());
-        let rivals =
-            |other: &&Holder| !may_share(other) && other.resources.iter().any(|resource| resources.contains(resource));
-        let rival = self.history.holders.iter().filter(rivals).find(|other| self.is_valid(other));
-        if let Some(rival) = rival {
-            let what = format!("clients {} and {client} hold what op {op} wanted", rival.client);
-            self.violation(Violation::TwoHolders, &what);
-        }
-        self.history.holders.push(Holder { client, op, resources, key, lease, safe_until: 0, changes: 0 });
+/// A caller that relies on its lock.
+struct Holder {
+    client: usize,
+    op: usize,
+    is_reader: bool,
+    resources: Vec<Vec<u8>>,
+    key: Vec<u8>,
+    lease: Arc<SharedLease>,
+    /// Until when a quorum has the lock, if no master changes. Reset by [`Safety::recheck_quorums`].
+    on_quorum_until: Nanos,
+}
+
+impl Holder {
+    fn conflicts_with(&self, other: &Self) -> bool {
+        let are_both_readers = self.is_reader && other.is_reader;
+        !are_both_readers && self.resources.iter().any(|resource| other.resources.contains(resource))
+    }
+}
+
+impl Safety {
+    /// Returns the lock value of `op`, if its caller is a holder.
+    pub fn held_key(&self, op: usize) -> Option<&Vec<u8>> {
+        self.holders.iter().find(|holder| holder.op == op).map(|holder| &holder.key)
     }
 
     pub fn remove_holder(&mut self, key: &[u8]) {
-        self.history.holders.retain(|holder| holder.key != key);
+        self.holders.retain(|holder| holder.key != key);
     }
 
+    /// Must be called whenever a master executes a command or suffers a fault.
+    pub fn recheck_quorums(&mut self) {
+        for holder in &mut self.holders {
+            holder.on_quorum_until = 0;
+        }
+    }
+
+    /// Exempts the callers that hold `resource`, or are about to, because an operator deleted it.
+    pub fn exempt_deleted(&mut self, resource: Vec<u8>, now: Nanos) {
+        self.holders.retain(|holder| !holder.resources.contains(&resource));
+        self.deleted_at.insert(resource, now);
+    }
+}
+
+impl World {
+    /// Makes the caller of `op` a holder.
+    pub fn add_holder(&mut self, op: usize, lease: &Arc<SharedLease>) {
+        let call = &self.history.ops[op];
+        let holder = Holder {
+            client: call.client,
+            op,
+            is_reader: call.is_reader(),
+            resources: call.resources.clone(),
+            key: lease.lock_state().key.clone(),
+            lease: Arc::clone(lease),
+            on_quorum_until: 0,
+        };
+        if !self.was_deleted(&holder.resources, &holder.key) {
+            self.check_mutual_exclusion(&holder);
+            self.safety.holders.push(holder);
+        }
+    }
+
+    /// Checks that nobody else holds any resource of a new holder.
+    fn check_mutual_exclusion(&mut self, new: &Holder) {
+        let rival = self.safety.holders.iter().find(|other| other.conflicts_with(new) && self.is_valid(other));
+        if let Some(rival) = rival {
+            let what = format!("clients {} and {} hold what op {} wanted", rival.client, new.client, new.op);
+            self.violation(Violation::TwoHolders, &what);
+        }
+    }
+
+    /// Returns whether a holder would still act on its lock.
     fn is_valid(&self, holder: &Holder) -> bool {
-        // A client that is paused between checking and acting uses the stale result.
-        let blind =
-            self.plan.violated_assumption == Some(ViolatedAssumption::PauseAfterCheck) && self.is_paused(holder.client);
-        holder.lease.with(|state| state.remaining(self.local_time(holder.client))) > Duration::ZERO || blind
+        if self.plan.violated_assumption == Some(ViolatedAssumption::PauseAfterCheck) && self.is_paused(holder.client) {
+            return true; // it checked the lease before the pause
+        }
+        let remaining = holder.lease.with(|state| state.remaining(self.local_time(holder.client)));
+        remaining > Duration::ZERO
     }
 
-    /// Checks after every event that each valid lock is on a quorum.
+    /// Checks each holder after an event, and removes those whose lease has ended.
     pub fn check_holders(&mut self) {
-        if self.history.holders.is_empty() {
+        let mut holders = std::mem::take(&mut self.safety.holders);
+        let ended: Vec<_> = holders.extract_if(.., |holder| !self.is_valid(holder)).collect();
+        for holder in ended {
+            self.check_expiry_was_announced(holder.op);
+        }
+        for holder in &mut holders {
+            self.check_quorum(holder);
+        }
+        self.safety.holders = holders;
+    }
+
+    /// Checks that a quorum has a holder's lock. This is stricter than mutual exclusion, because it needs no rival.
+    fn check_quorum(&mut self, holder: &mut Holder) {
+        if self.now() < holder.on_quorum_until {
             return;
         }
-        let mut holders = std::mem::take(&mut self.history.holders);
-        for holder in holders.extract_if(.., |holder| !self.is_valid(holder)).collect::<Vec<_>>() {
-            if !self.was_notified(holder.op) {
-                self.check_notified(holder.op);
-            }
+        let mut expiries: Vec<_> =
+            self.nodes.iter().filter_map(|node| node.master.first_expiry(&holder.resources, &holder.key)).collect();
+        expiries.sort_unstable();
+
+        let count = expiries.len();
+        if count >= self.quorum() {
+            holder.on_quorum_until = expiries[count - self.quorum()];
+        } else if self.plan.assumptions_hold() {
+            let what = format!("client {} has {} on {count} masters", holder.client, holder.key.escape_ascii());
+            self.violation(Violation::NoQuorum, &what);
         }
-        let (now, changes, quorum) = (self.now(), self.history.changes, quorum::majority(self.nodes.len()));
-        for holder in holders.iter_mut().filter(|holder| holder.changes != changes || now >= holder.safe_until) {
-            let mut ends = self.ends_at_masters(&holder.resources, &holder.key);
-            let count = ends.len();
-            ends.sort_unstable();
-            (holder.changes, holder.safe_until) = (changes, if count < quorum { 0 } else { ends[count - quorum] });
-            if count < quorum && self.plan.violated_assumption.is_none() {
-                let what = format!("client {} has {} on {count} masters", holder.client, holder.key.escape_ascii());
-                self.violation(Violation::NoQuorum, &what);
-            }
-        }
-        self.history.holders = holders;
     }
 
-    /// The expiry on each master that has all resources with this lock value.
-    fn ends_at_masters(&self, resources: &[Vec<u8>], key: &[u8]) -> Vec<Nanos> {
-        let end = |node: &Node, resource: &Vec<u8>| node.master.held_until_for(resource, key);
-        let first_end = |node| resources.iter().map(|resource| end(node, resource).unwrap_or(0)).min().unwrap_or(0);
-        self.nodes.iter().map(first_end).filter(|&end| end > 0).collect()
-    }
-
+    /// Checks that a caller gets a fencing token if it asked for one, and that the token exceeds all earlier ones.
     pub fn check_token(&mut self, op: usize, key: &[u8], token: Option<Token>) {
-        let number = token.map(|token| token.number);
-        self.hash_result(&number);
-        self.history.tokens += u64::from(token.is_some());
-        self.history.first_proposal_tokens += u64::from(token.is_some_and(|token| token.is_first_proposal));
         let resources = self.history.ops[op].resources.clone();
-        let last = resources.iter().filter_map(|resource| self.history.greatest.get(resource)).max();
-        let last = last.copied().unwrap_or(0);
-        // If the lock was deleted before the call returned, another client may have held it in the meantime.
-        let is_behind = number.is_some_and(|number| number <= last) && !self.was_deleted(&resources, key);
-        if token.is_some() != self.history.ops[op].fenced || is_behind {
-            self.violation(Violation::TokenOrder, &format!("op {op}: {token:?} after {last}"));
+        let earlier = resources.iter().filter_map(|resource| self.safety.greatest_tokens.get(resource));
+        let previous = earlier.max().copied().unwrap_or(0);
+        let is_stale = token.is_some_and(|token| token.number <= previous) && !self.was_deleted(&resources, key);
+        if is_stale || token.is_some() != self.history.ops[op].is_fenced {
+            self.violation(Violation::TokenOrder, &format!("op {op}: {token:?} after {previous}"));
         }
+
+        let Some(token) = token else { return };
         for resource in resources {
-            let greatest = self.history.greatest.entry(resource).or_default();
-            *greatest = (*greatest).max(number.unwrap_or(0));
+            let greatest = self.safety.greatest_tokens.entry(resource).or_default();
+            *greatest = token.number.max(*greatest);
         }
     }
 
+    /// Checks that the validity reported to a caller ends no later than its lease, which the other checks cover.
     pub fn check_validity(&mut self, op: usize, validity_ms: u64, expires_at: Instant) {
-        let clock = &self.clients[self.history.ops[op].client].clock;
-        let left = expires_at.since_zero().saturating_sub(Duration::from_nanos(clock.read()));
-        // On a busy machine, every read advances the clock, even after the engine has computed the validity.
-        let since_computed = Duration::from_nanos(100 * self.plan.tick.unsigned_abs());
-        if Duration::from_millis(validity_ms) > left + since_computed {
-            self.violation(Violation::ValidityOverstated, &format!("op {op}: {validity_ms} ms, with {left:?} left"));
+        let remaining = expires_at.since(self.local_time(self.history.ops[op].client));
+        let since_computed = Duration::from_nanos(CLOCK_READS_PER_TURN * self.plan.tick.unsigned_abs());
+        if Duration::from_millis(validity_ms) > remaining + since_computed {
+            self.violation(
+                Violation::ValidityOverstated,
+                &format!("op {op}: {validity_ms} ms, with {remaining:?} left"),
+            );
         }
     }
 
-    /// Whether an operator has deleted one of these resources since this lock value was first sent.
-    pub fn was_deleted(&self, resources: &[Vec<u8>], key: &[u8]) -> bool {
-        let deleted = resources.iter().filter_map(|resource| self.history.deleted.get(resource)).max();
-        let began = self.history.rounds.get(key).map(|round| round.began);
-        deleted.is_some_and(|&deleted| began.is_none_or(|began| began <= deleted))
-    }
-
-    /// Checks that a quorum had the lock before it was extended.
-    pub fn check_held(&mut self, extension: &PendingExtension) {
-        let PendingExtension { op, held_at_start, .. } = *extension;
-        let is_set = self.masters_set(op, &extension.lock_state.key);
-        let arrived = extension.set_at_start.iter().zip(is_set).filter(|&(&before, now)| now && !before).count();
-        let is_revived = held_at_start + arrived < quorum::majority(self.nodes.len());
-        if is_revived && !extension.is_renewed && self.plan.violated_assumption.is_none() {
+    /// Checks that a quorum had a lock before it was extended. A `SET` that was still in flight counts too.
+    pub fn check_not_revived(&mut self, extension: &ExtensionRecord) {
+        let ExtensionRecord { op, held_at_start, .. } = *extension;
+        let arrived = self.count_grants(op, &extension.lock_state.key) - extension.grants_at_start;
+        if held_at_start + arrived < self.quorum() && !self.is_renewed(op) && self.plan.assumptions_hold() {
             self.violation(Violation::Revived, &format!("op {op} was on {held_at_start} masters and is extended"));
         }
+    }
+
+    /// Returns whether an operator has deleted one of `resources` since the round with this lock value began.
+    pub fn was_deleted(&self, resources: &[Vec<u8>], key: &[u8]) -> bool {
+        let deleted_at = resources.iter().filter_map(|resource| self.safety.deleted_at.get(resource)).max();
+        deleted_at.is_some_and(|&deleted_at| self.history.rounds[key].began <= deleted_at)
     }
 }

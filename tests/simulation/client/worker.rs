@@ -12,15 +12,16 @@ use redlock::engine::release::{ReleaseReply, Subject, release};
 use redlock::engine::request::{Held, Request, Retry, Role, Target, Vote};
 use redlock::host::pool;
 use redlock::host::pool::Idle;
-use redlock::lock_state::LockState;
 use redlock::quorum;
 use tokio::sync::oneshot;
 
 use crate::simulation::acquire::acquire;
+use crate::simulation::checks::history::Op;
 use crate::simulation::client::driver::drift_ms;
-use crate::simulation::client::holder::Hold;
-use crate::simulation::plan::{Sharing, log_uniform, resource_names};
-use crate::simulation::time::{MS, Nanos, as_nanos};
+use crate::simulation::client::holder::{Hold, by_value};
+use crate::simulation::plan::{Sharing, chance, log_uniform, resource_names};
+use crate::simulation::scenarios::Scenario;
+use crate::simulation::time::{MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
 
 /// One caller: a thread or a task of a client.
@@ -31,19 +32,27 @@ pub struct Worker {
     pub activity: Activity,
 }
 
-/// The result of an acquisition or, if a thread has to wait or retry, the call to continue.
-pub type StepResult = Result<Result<Held, Vec<Vote>>, Call>;
+/// How one step of an acquisition ended.
+pub enum StepResult {
+    Finished(Result<Held, Vec<Vote>>),
+    /// A thread has to wait or retry, possibly in another session.
+    Continues(Call),
+}
 
-fn conclude_step(result: AttemptResult, call: Call) -> StepResult {
-    match result {
-        AttemptResult::Acquired(held) => Ok(Ok(held)),
-        AttemptResult::Failed(votes) => Ok(Err(votes)),
-        AttemptResult::MayRetry => Err(call),
+impl StepResult {
+    fn new(result: AttemptResult, call: Call) -> Self {
+        match result {
+            AttemptResult::Acquired(held) => Self::Finished(Ok(held)),
+            AttemptResult::Failed(votes) => Self::Finished(Err(votes)),
+            AttemptResult::MayRetry => Self::Continues(call),
+        }
     }
 }
 
-/// What a caller is doing. `op` is the index of the operation in the oracle.
+/// What a caller is doing. `op` is the index of the operation in the history.
+#[derive(Default)]
 pub enum Activity {
+    #[default]
     Resting,
     Locking {
         op: usize,
@@ -62,7 +71,6 @@ pub enum Activity {
     Unlocking {
         op: usize,
         session: usize,
-        lock_state: Arc<LockState>,
         driver_delay_before: Nanos,
         result: oneshot::Receiver<Option<Vec<ReleaseReply>>>,
     },
@@ -107,69 +115,35 @@ impl World {
         self.rest(worker);
     }
 
+    /// Schedules a worker's next acquisition.
     pub fn rest(&mut self, worker: usize) {
-        let longest = if self.plan.is_overloaded { 20 * MS } else { self.plan.ttl_ms * MS / 2 };
-        let at = self.now() + log_uniform(&mut self.random, self.plan.min_think_time, longest);
-        self.schedule(at, Event::Step { worker });
+        let longest = if self.plan.scenario == Scenario::Overload { 20 * MS } else { self.plan.ttl_ms * MS / 2 };
+        let think_time = log_uniform(&mut self.random, self.plan.min_think_time, longest);
+        self.workers[worker].activity = Activity::Resting;
+        self.schedule_in(think_time, Event::Step { worker });
     }
 
-    /// Runs a worker's next step, unless its process is paused.
+    /// Ends a worker's rest or its work.
     pub fn step(&mut self, worker: usize) {
-        let client = self.workers[worker].client;
-        if self.is_paused(client) {
-            let until = self.clients[client].paused_until;
-            return self.schedule(until, Event::Step { worker });
-        }
-        match std::mem::replace(&mut self.workers[worker].activity, Activity::Resting) {
+        match std::mem::take(&mut self.workers[worker].activity) {
             Activity::Resting if self.may_begin() => self.begin_lock(worker),
-            Activity::Holding(hold) => self.finish(worker, hold),
+            Activity::Holding(hold) => self.finish_work(worker, hold),
             other => self.workers[worker].activity = other,
         }
     }
 
     fn may_begin(&self) -> bool {
-        self.now() < self.plan.end && self.history.operations() < self.plan.operations
+        self.now() < self.plan.end && self.history.ops.len() < self.plan.operations
     }
 
     fn begin_lock(&mut self, worker: usize) {
         let session = self.check_out_session(worker, None);
-        let ttl_ms = self.plan.ttl_ms;
-        let target = self.draw_target();
-        let may_fence = !target.is_shared();
-        let request = Request {
-            target,
-            ttl_ms,
-            drift_ms: drift_ms(ttl_ms),
-            quorum: quorum::majority(self.nodes.len()),
-            retry: self.draw_retry(),
-            retry_delay: Duration::from_nanos(self.plan.retry_delay),
-            retries_if_denied: false,
-            script: Arc::default(),
-            holder: Vec::new(),
-            fencing: self.random.random_bool(self.plan.fenced) && may_fence,
-            progress: Arc::default(),
-        };
-        let op = self.begin_operation(worker, session, &request, self.lock_bound(&request));
-        let (cancel, cancelled) = oneshot::channel();
-        let is_loop = self.clients[self.workers[worker].client].plan.sharing == Sharing::Loop;
-        let request = Arc::new(request);
-        let asked = Arc::clone(&request);
-        let call = move |masters: SessionContext| async move {
-            let mut cancelled = cancelled.fuse();
-            if is_loop {
-                return Ok(acquire(&masters, &asked, cancelled).await);
-            }
-            let mut call = Call::new(&masters, &asked);
-            let result = call.begin(&masters, &asked, &mut cancelled).await;
-            conclude_step(result, call)
-        };
-        let observer = self.history.observer(op);
-        let result = self.slots[session].session.start(|masters| observer.run(call(masters)));
-        self.workers[worker].activity = Activity::Locking { op, session, request, result, cancel: Some(cancel) };
-        self.dirty.insert(session);
-        if self.random.random_bool(self.plan.cancels) && !self.is_fault_free() {
-            let at = self.now() + log_uniform(&mut self.random, 1000, 2000 * MS);
-            self.schedule(at, Event::Cancel { worker, op });
+        let request = Arc::new(self.draw_request());
+        let op = self.record_locking(worker, session, &request);
+        self.start_step(op, session, request, None);
+        if self.random.random_bool(self.plan.cancels) && !self.plan.is_fault_free() {
+            let delay = log_uniform(&mut self.random, 1000, 2 * SECOND);
+            self.schedule_in(delay, Event::Cancel { worker, op });
         }
     }
 
@@ -178,58 +152,81 @@ impl World {
         assert!(request.retry != Retry::Never, "a call without retries must not wait");
         let client = self.workers[worker].client;
         if let Some(retry_at) = call.retry_at() {
-            let at = self.clients[client].clock.when_reads(as_nanos(retry_at.since_zero()));
-            self.schedule(at, Event::Retry { worker, op });
+            self.schedule(self.true_time(client, retry_at), Event::Retry { worker, op });
             self.workers[worker].activity = Activity::Sleeping { op, request, call };
         } else {
             let session = self.driver_session(client);
-            self.record_moved_to_driver(op, session);
-            self.resume_call(worker, op, session, request, call);
+            self.record_resumed(op, session);
+            self.start_step(op, session, request, Some(call));
         }
     }
 
     /// Ends a thread's retry delay. The call retries, or returns if it was canceled.
     pub fn retry(&mut self, worker: usize, wanted: usize) {
-        let client = self.workers[worker].client;
-        if self.is_paused(client) {
-            return self.schedule(self.clients[client].paused_until, Event::Retry { worker, op: wanted });
-        }
-        match std::mem::replace(&mut self.workers[worker].activity, Activity::Resting) {
+        match std::mem::take(&mut self.workers[worker].activity) {
             Activity::Sleeping { op, .. } if op == wanted && self.history.ops[op].is_cancelled => {
                 self.end_lock(worker, op, Err(Vec::new()));
-                self.end_turn(self.history.ops[op].session);
+                self.record_end_of_turn(self.history.ops[op].session);
             }
             Activity::Sleeping { op, request, call } if op == wanted => {
                 let session = if call.is_stuck_connecting() {
-                    self.driver_session(client)
+                    self.driver_session(self.workers[worker].client)
                 } else {
                     self.check_out_session(worker, None)
                 };
-                if call.is_stuck_connecting() && self.history.ops[op].driver_delay_before.is_none() {
-                    self.record_moved_to_driver(op, session);
-                }
-                self.history.ops[op].session = session;
-                self.resume_call(worker, op, session, request, call);
+                self.record_resumed(op, session);
+                self.start_step(op, session, request, Some(call));
             }
             other => self.workers[worker].activity = other,
         }
     }
 
-    /// Starts the next step of a thread's call in `session`.
-    fn resume_call(&mut self, worker: usize, op: usize, session: usize, request: Arc<Request>, mut call: Call) {
+    /// Starts the first step of an acquisition, or the next step of `call`. An event loop runs all steps at once.
+    fn start_step(&mut self, op: usize, session: usize, request: Arc<Request>, call: Option<Call>) {
+        let Op { worker, client, .. } = self.history.ops[op];
+        let is_loop = self.clients[client].plan.sharing == Sharing::Loop;
         let (cancel, cancelled) = oneshot::channel();
-        let asked = Arc::clone(&request);
-        let step = move |masters: SessionContext| async move {
-            let result = call.resume(&masters, &asked, &mut cancelled.fuse()).await;
-            conclude_step(result, call)
+        let mut cancelled = cancelled.fuse();
+        let own_request = Arc::clone(&request);
+        let step = move |context: SessionContext| async move {
+            if is_loop {
+                StepResult::Finished(acquire(&context, &own_request, cancelled).await)
+            } else if let Some(mut call) = call {
+                let result = call.resume(&context, &own_request, &mut cancelled).await;
+                StepResult::new(result, call)
+            } else {
+                let mut call = Call::new(&context, &own_request);
+                let result = call.begin(&context, &own_request, &mut cancelled).await;
+                StepResult::new(result, call)
+            }
         };
+
         let observer = self.history.observer(op);
-        let result = self.slots[session].session.start(|masters| observer.run(step(masters)));
+        let result = self.slots[session].session.start(|context| observer.run(step(context)));
         self.workers[worker].activity = Activity::Locking { op, session, request, result, cancel: Some(cancel) };
-        self.dirty.insert(session);
+        self.runnable.insert(session);
     }
 
-    /// The semaphore, or one side of a read-write lock, or one resource, or several in random order.
+    fn draw_request(&mut self) -> Request {
+        let target = self.draw_target();
+        let retry = self.draw_retry();
+        let fencing = self.random.random_bool(self.plan.fenced) && !target.is_shared();
+        Request {
+            target,
+            ttl_ms: self.plan.ttl_ms,
+            drift_ms: drift_ms(self.plan.ttl_ms),
+            quorum: quorum::majority(self.nodes.len()),
+            retry,
+            retry_delay: Duration::from_nanos(self.plan.retry_delay),
+            retries_if_denied: false,
+            script: Arc::default(),
+            holder: Vec::new(),
+            fencing,
+            progress: Arc::default(),
+        }
+    }
+
+    /// Draws the semaphore, one side of a read-write lock, one resource, or all resources in random order.
     fn draw_target(&mut self) -> Target {
         let mut names = resource_names(self.plan.resources);
         if self.plan.is_semaphore {
@@ -237,70 +234,77 @@ impl World {
         }
         names.shuffle(&mut self.random);
         if self.plan.readers > 0.0 {
-            match (self.random.random_bool(self.plan.readers), self.random.random_bool(0.9)) {
+            let is_reader = self.random.random_bool(self.plan.readers);
+            let is_ordinary = self.random.random_bool(0.9);
+            match (is_reader, is_ordinary) {
                 (true, true) => return Target::Side(names.swap_remove(0), Role::Reader),
                 (true, false) => return Target::Side(names.swap_remove(0), Role::NestedReader),
                 (false, true) => return Target::Side(names.swap_remove(0), Role::Writer),
-                (false, false) => {}
+                (false, false) => {} // a mutex on the same name
             }
         }
-        let several = self.random.random_bool(self.plan.multi_resource);
-        names.truncate(if several { 3 } else { 1 });
+        if !self.random.random_bool(self.plan.multi_resource) {
+            names.truncate(1);
+        }
         Target::All(names)
     }
 
     fn draw_retry(&mut self) -> Retry {
         let Some(mut timeout) = self.plan.timeout else { return Retry::Count(self.plan.attempts) };
-        if self.plan.short_timeouts > 0.0 && self.random.random_bool(self.plan.short_timeouts) {
+        if chance(&mut self.random, self.plan.short_timeouts) {
             if self.random.random_bool(0.3) {
                 return Retry::Never;
             }
-            timeout = log_uniform(&mut self.random, 1000, 16 * self.plan.longest_delay());
+            timeout = log_uniform(&mut self.random, 1000, self.plan.time_to_attempt());
         }
         Retry::Until(Duration::from_nanos(timeout))
     }
 
     pub fn begin_unlock(&mut self, worker: usize, hold: &Hold) {
-        let (op, lease, lock_state) = (hold.op, Arc::clone(&hold.lease), Arc::clone(hold.lease.lock_state()));
-        self.remove_holder(&lock_state.key);
-        let is_released_by_others = self.plan.is_released_by_others;
-        let session = if is_released_by_others {
-            self.driver_session((self.workers[worker].client + 1) % self.clients.len())
+        let op = hold.op;
+        let client = self.workers[worker].client;
+        let lease = Arc::clone(&hold.lease);
+        self.safety.remove_holder(&lease.lock_state().key);
+        let is_by_other_client = self.plan.scenario == Scenario::ReleaseByOthers;
+        let session = if is_by_other_client {
+            self.driver_session((client + 1) % self.clients.len())
         } else {
-            self.check_out_session(worker, Some(&lock_state.key))
+            self.check_out_session(worker, Some(&lease.lock_state().key))
         };
-        self.restart_operation(op, if hold.is_plain { self.release_bound() } else { self.lease_bound() });
-        self.record_unlocking(op, session);
+
+        self.record_unlocking(op, if hold.is_plain { self.plan.release_bound() } else { self.lease_bound() });
+        self.record_release_session(op, session);
         if hold.is_plain {
             self.record_plain_release(op);
-        } else if !is_released_by_others {
+        } else if !is_by_other_client {
             self.record_lease_release(op);
         }
-        // A plain lock is identified only by its value.
-        let released =
-            LockState::from_value(lock_state.resources.clone(), lock_state.key.clone(), Arc::clone(&lock_state.script));
-        let (slot, released) = (&self.slots[session].session, Arc::new(released));
-        let result = if hold.is_plain || is_released_by_others {
-            slot.start(move |masters| async move { Some(release(&masters, &released, Subject::Lock).await) })
+
+        let slot = &self.slots[session];
+        let result = if hold.is_plain || is_by_other_client {
+            let lock_state = by_value(lease.lock_state());
+            slot.session.start(|context| async move { Some(release(&context, &lock_state, Subject::Lock).await) })
         } else {
-            slot.start(move |masters| async move { lease.release(&masters).await })
+            slot.session.start(|context| async move { lease.release(&context).await })
         };
-        let driver_delay_before = self.total_driver_delay(self.workers[worker].client);
-        self.workers[worker].activity = Activity::Unlocking { op, session, lock_state, driver_delay_before, result };
-        self.dirty.insert(session);
+        let driver_delay_before = self.total_driver_delay(client);
+        self.workers[worker].activity = Activity::Unlocking { op, session, driver_delay_before, result };
+        self.runnable.insert(session);
     }
 
+    /// Cancels the acquisition `wanted`, unless it has already returned.
     pub fn cancel(&mut self, worker: usize, wanted: usize) {
-        if let Activity::Locking { op, session, cancel, .. } = &mut self.workers[worker].activity
-            && *op == wanted
-            && let Some(cancel) = cancel.take()
-        {
-            _ = cancel.send(());
-            self.dirty.insert(*session);
-            self.record_cancelled(wanted);
-        } else if matches!(self.workers[worker].activity, Activity::Sleeping { op, .. } if op == wanted) {
-            self.record_cancelled(wanted);
-            self.retry(worker, wanted);
+        match &mut self.workers[worker].activity {
+            Activity::Locking { op, session, cancel, .. } if *op == wanted => {
+                _ = cancel.take().unwrap().send(());
+                self.runnable.insert(*session);
+                self.record_cancelled(wanted);
+            }
+            Activity::Sleeping { op, .. } if *op == wanted => {
+                self.record_cancelled(wanted);
+                self.dispatch(Event::Retry { worker, op: wanted });
+            }
+            _ => {}
         }
     }
 
@@ -345,66 +349,52 @@ impl World {
         }
     }
 
-    /// Collects the operations that completed in a turn of `session`.
-    pub fn end_operations(&mut self, session: usize) {
+    /// Collects the acquisitions and releases that completed in a turn of `session`.
+    pub fn collect_operations(&mut self, session: usize) {
         for worker in 0..self.workers.len() {
-            match &mut self.workers[worker].activity {
-                Activity::Locking { op, session: at, request, result, cancel } if *at == session => {
-                    let (op, request, is_cancelled) = (*op, Arc::clone(request), cancel.is_none());
-                    let Ok(result) = result.try_recv() else { continue };
-                    if !self.slots[session].is_in_driver {
-                        self.check_in_session(worker, session);
-                    }
-                    match result {
-                        Ok(result) => self.end_lock(worker, op, result),
-                        Err(_) if is_cancelled => self.end_lock(worker, op, Err(Vec::new())),
-                        Err(call) => self.continue_call(worker, op, request, call),
-                    }
-                }
-                Activity::Unlocking { op, session: at, lock_state, driver_delay_before, result } if *at == session => {
-                    if let (op, lock_state, late, Ok(replies)) =
-                        (*op, Arc::clone(lock_state), *driver_delay_before, result.try_recv())
-                    {
-                        if !self.slots[session].is_in_driver {
-                            self.check_in_session(worker, session);
-                        }
-                        self.end_lease(op, &lock_state.key, &replies.unwrap_or_default(), late);
-                        self.workers[worker].activity = Activity::Resting;
-                        self.rest(worker);
-                    }
-                }
-                _ => {}
+            let is_complete = match &self.workers[worker].activity {
+                Activity::Locking { session: own, result, .. } => *own == session && !result.is_empty(),
+                Activity::Unlocking { session: own, result, .. } => *own == session && !result.is_empty(),
+                _ => false,
+            };
+            if !is_complete {
+                continue;
             }
+            if !self.slots[session].is_in_driver {
+                self.check_in_session(worker, session);
+            }
+            self.handle_result(worker);
+        }
+    }
+
+    fn handle_result(&mut self, worker: usize) {
+        match std::mem::take(&mut self.workers[worker].activity) {
+            Activity::Locking { op, request, mut result, cancel, .. } => match result.try_recv().unwrap() {
+                StepResult::Finished(result) => self.end_lock(worker, op, result),
+                StepResult::Continues(_) if cancel.is_none() => self.end_lock(worker, op, Err(Vec::new())),
+                StepResult::Continues(call) => self.continue_call(worker, op, request, call),
+            },
+            Activity::Unlocking { op, driver_delay_before, mut result, .. } => {
+                let replies = result.try_recv().unwrap().unwrap_or_default();
+                let driver_delay = self.total_driver_delay(self.workers[worker].client) - driver_delay_before;
+                self.record_unlocked(op, &replies, driver_delay);
+                self.rest(worker);
+            }
+            _ => unreachable!("no other activity has a result"),
         }
     }
 
     fn end_lock(&mut self, worker: usize, op: usize, result: Result<Held, Vec<Vote>>) {
-        let late = self.driver_delay_during(&self.history.ops[op]);
-        self.history.allow(op, late);
         match result {
             Ok(held) => {
-                let lease = self.create_lease(worker, op, &held);
-                self.record_granted(op, &held, &lease);
-                self.hold(worker, op, &held, lease);
+                let lease = self.create_lease(op, &held);
+                self.record_acquired(op, &held, &lease);
+                self.begin_work(worker, op, held.validity_ms, lease);
             }
             Err(votes) => {
                 self.record_refused(op, &votes);
-                self.workers[worker].activity = Activity::Resting;
                 self.rest(worker);
             }
-        }
-    }
-
-    /// Picks when the work finishes: immediately, after a while, just as the lock expires, or later.
-    pub fn end_of_work(&mut self, worker: usize, until: Nanos) -> Nanos {
-        let end = self.clients[self.workers[worker].client].clock.when_monotonic(until);
-        let left = end.saturating_sub(self.now());
-        match if self.plan.is_overloaded { 0 } else { self.random.random_range(0..10) } {
-            0..=1 => self.now() + self.random.random_range(0..=left.min(MS)),
-            2..=4 => self.now() + left / 4,
-            5..=6 => self.now() + left - left / 200,
-            7 => end,
-            _ => end + left / 2,
         }
     }
 }

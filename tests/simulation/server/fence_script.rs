@@ -2,7 +2,7 @@
 
 use redlock::wire::fence::{ACQUIRE, BUMP};
 
-use crate::simulation::server::master::{CommandEffect, Master};
+use crate::simulation::server::master::{CommandEffect, Master, OOM, number};
 use crate::simulation::server::resp::{bulk, integer};
 use crate::simulation::time::{MS, Nanos, SECOND};
 
@@ -54,12 +54,13 @@ impl Master {
 
     fn acquire(&mut self, script: Script, call: &FenceCall<'_>, ttl_ms: u64, token: u64) -> (Vec<u8>, CommandEffect) {
         let (floor, greatest) = self.fences(call.fence);
-        let (resource, key) = (call.lock.to_vec(), call.key.to_vec());
+        let resource = call.lock.to_vec();
+        let key = call.key.to_vec();
         if self.value(call.lock).is_some_and(|owner| owner != call.key) {
             return (reply(false, false, greatest), CommandEffect::Set { resource, key, granted: false, ttl_ms });
         }
         if self.is_out_of_memory {
-            return (b"-OOM command not allowed when used memory > 'maxmemory'.\r\n".to_vec(), CommandEffect::Refused);
+            return (OOM.to_vec(), CommandEffect::Rejected);
         }
         let farthest = (self.time_us() + MINUTE_US).max(floor + 1_000_000);
         let accepted = script.accepts(token, floor) && token <= farthest;
@@ -98,8 +99,4 @@ impl Master {
 fn reply(granted: bool, accepted: bool, fence: u64) -> Vec<u8> {
     let fence = bulk(fence.to_string().as_bytes());
     [b"*3\r\n".to_vec(), integer(granted.into()), integer(accepted.into()), fence].concat()
-}
-
-fn number(word: &[u8]) -> u64 {
-    std::str::from_utf8(word).unwrap().parse().unwrap()
 }

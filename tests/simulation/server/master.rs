@@ -40,7 +40,7 @@ impl Kind {
     }
 }
 
-/// What a command did, for the oracle.
+/// What a command did, for the checks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandEffect {
     /// `SET NX`, or the script that does the same with a token: whether the key was set, and for how many milliseconds.
@@ -54,7 +54,7 @@ pub enum CommandEffect {
     /// A release that found its lock value, and shortened the TTL to this many milliseconds.
     Shortened { resource: Vec<u8>, key: Vec<u8>, ttl_ms: u64 },
     /// Rejected with an error.
-    Refused,
+    Rejected,
     /// Nothing that matters to a lock.
     Other,
 }
@@ -99,23 +99,20 @@ pub struct Master {
 
 impl Master {
     pub fn new(index: usize, kind: Kind, clock: Clock) -> Self {
-        let (store, scripts, changed) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
-        let (loading, is_out_of_memory, tracks) = (false, false, true);
-        let (starts, started_at, readers) = (0, 0, BTreeMap::new());
         Self {
             kind,
             clock,
-            loading,
-            is_out_of_memory,
+            loading: false,
+            is_out_of_memory: false,
             denies_wake_keys: false,
-            tracks,
-            readers,
+            tracks: true,
+            readers: BTreeMap::new(),
             index,
-            starts,
-            started_at,
-            store,
-            scripts,
-            changed,
+            starts: 0,
+            started_at: 0,
+            store: BTreeMap::new(),
+            scripts: BTreeSet::new(),
+            changed: BTreeSet::new(),
         }
     }
 
@@ -138,9 +135,13 @@ impl Master {
         Some(left.min(self.readers[resource].get(key)?.saturating_sub(self.now_ms()))).filter(|&left| left > 0)
     }
 
-    /// Until when `key` holds a resource, in true time.
-    pub fn held_until_for(&self, resource: &[u8], key: &[u8]) -> Option<Nanos> {
-        Some(self.clock.when_reads((self.now_ms() + self.ttl_ms_for(resource, key)?) * MS))
+    /// The true time at which `key` loses the first of `resources`, or `None` unless it holds all of them.
+    pub fn first_expiry(&self, resources: &[Vec<u8>], key: &[u8]) -> Option<Nanos> {
+        let mut shortest_ms = u64::MAX;
+        for resource in resources {
+            shortest_ms = shortest_ms.min(self.ttl_ms_for(resource, key)?);
+        }
+        Some(self.clock.when_reads((self.now_ms() + shortest_ms) * MS))
     }
 
     /// What `GET` returns.
@@ -166,7 +167,8 @@ impl Master {
     }
 
     fn info_server(&self) -> String {
-        let (run, uptime) = (format!("{}-{}", self.index, self.starts), self.uptime() / SECOND);
+        let run = format!("{}-{}", self.index, self.starts);
+        let uptime = self.uptime() / SECOND;
         format!("# Server\r\nrun_id:{run}\r\nuptime_in_seconds:{uptime}\r\n")
     }
 
@@ -242,13 +244,13 @@ impl Master {
     pub fn execute(&mut self, request: &Command, protocol: &mut Protocol) -> (Vec<u8>, CommandEffect) {
         let mut words: Vec<&[u8]> = request.iter().map(Vec::as_slice).collect();
         if self.loading && !matches!(words[0], b"HELLO" | b"SELECT" | b"CLIENT" | b"INFO") {
-            return (b"-LOADING Redis is loading the dataset in memory\r\n".to_vec(), CommandEffect::Refused);
+            return (b"-LOADING Redis is loading the dataset in memory\r\n".to_vec(), CommandEffect::Rejected);
         }
         match words[0] {
             b"EVAL" => _ = self.scripts.insert(words[1].to_vec()),
             b"EVALSHA" if self.scripts.contains(words[1]) => words[0] = b"EVAL",
             b"EVALSHA" => {
-                return (b"-NOSCRIPT No matching script. Please use EVAL.\r\n".to_vec(), CommandEffect::Refused);
+                return (b"-NOSCRIPT No matching script. Please use EVAL.\r\n".to_vec(), CommandEffect::Rejected);
             }
             _ => {}
         }
@@ -263,7 +265,7 @@ impl Master {
         }
         match *words.as_slice() {
             [b"EVAL", text, ..] if text == UNTRACK.as_bytes() => (protocol.nil(), CommandEffect::Other),
-            [b"CLIENT", b"TRACKING" | b"CACHING", ..] if !self.tracks => (NOPERM.to_vec(), CommandEffect::Refused),
+            [b"CLIENT", b"TRACKING" | b"CACHING", ..] if !self.tracks => (NOPERM.to_vec(), CommandEffect::Rejected),
             [b"HELLO", ..] if self.kind == Kind::Redis5 => unknown("HELLO"),
             [b"HELLO", ref rest @ ..] => (self.hello(rest, protocol), CommandEffect::Other),
             [b"INFO", b"server"] => (protocol.text(&self.info_server()), CommandEffect::Other),
@@ -316,10 +318,11 @@ impl Master {
 
     fn set(&mut self, resource: &[u8], key: &[u8], ttl_ms: u64, protocol: Protocol) -> (Vec<u8>, CommandEffect) {
         if self.is_out_of_memory {
-            return (OOM.to_vec(), CommandEffect::Refused);
+            return (OOM.to_vec(), CommandEffect::Rejected);
         }
         let granted = !self.store.contains_key(resource);
-        let (resource, key) = (resource.to_vec(), key.to_vec());
+        let resource = resource.to_vec();
+        let key = key.to_vec();
         if granted {
             self.store(&resource, &key, ttl_ms);
         }
@@ -386,5 +389,5 @@ pub fn number(word: &[u8]) -> u64 {
 }
 
 pub fn unknown(command: &str) -> (Vec<u8>, CommandEffect) {
-    (format!("-ERR unknown command `{command}`, with args beginning with: \r\n").into_bytes(), CommandEffect::Refused)
+    (format!("-ERR unknown command `{command}`, with args beginning with: \r\n").into_bytes(), CommandEffect::Rejected)
 }

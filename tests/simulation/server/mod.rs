@@ -1,5 +1,6 @@
 //! The simulated Redis and Valkey servers.
 
+pub mod commands;
 pub mod fence_script;
 pub mod master;
 pub mod queue_script;

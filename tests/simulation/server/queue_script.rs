@@ -175,10 +175,12 @@ mod tests {
     fn model_matches_real_script() {
         let address = std::env::var("TEST_MASTERS").unwrap();
         let client = redis::Client::open(format!("redis://{}", address.split(' ').next().unwrap())).unwrap();
-        let (mut server, harness) = (client.get_connection().unwrap(), HARNESS.replace("SCRIPT", SCRIPT));
+        let mut server = client.get_connection().unwrap();
+        let harness = HARNESS.replace("SCRIPT", SCRIPT);
         let mut longest = 0;
         for seed in 0..40 {
-            let (mut random, time) = (StdRng::seed_from_u64(seed), Arc::new(AtomicU64::new(0)));
+            let mut random = StdRng::seed_from_u64(seed);
+            let time = Arc::new(AtomicU64::new(0));
             let mut model = Master::new(0, Kind::Redis7, Clock::new(&time, 0, SECOND));
             let (count, longest_step) = *[(4, 600), (8, 200), (60, 8)].choose(&mut random).unwrap();
             let readers = *[0.0, 0.5, 0.95].choose(&mut random).unwrap();

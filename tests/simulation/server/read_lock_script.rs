@@ -39,16 +39,19 @@ impl Master {
     pub fn run_read_lock_script(&mut self, call: &ReadLockCall<'_>, protocol: Protocol) -> (Vec<u8>, CommandEffect) {
         let is_known = call.text == SCRIPT.as_bytes() || call.has(OWN_DEADLINE) || call.has(ANY_READER_FREES);
         assert!(is_known, "unknown script");
-        let (gate, ttl_ms) = (call.gate.unwrap_or_default(), call.ttl_ms);
+        let gate = call.gate.unwrap_or_default();
+        let ttl_ms = call.ttl_ms;
         let closed = self.value(gate).map(|value| value.split_at(value.iter().position(|&byte| byte == b':').unwrap()));
         let is_gated = closed.is_some_and(|(age, _)| number(age) >= call.waited_ms + self.ttl_ms(gate).unwrap_or(0));
         let is_own_gate = closed.is_some_and(|(_, writer)| &writer[1..] == call.key);
         let writer = self.value(call.lock).filter(|&value| value != MARKER).map(<[u8]>::to_vec);
-        let (resource, key, is_reader) = (call.lock.to_vec(), call.key.to_vec(), self.has(call.lock, call.key));
+        let resource = call.lock.to_vec();
+        let key = call.key.to_vec();
+        let is_reader = self.has(call.lock, call.key);
         let found = writer.clone().or_else(|| is_reader.then(|| key.clone()));
         let text = found.as_deref().map_or_else(|| protocol.nil(), bulk);
         match call.action {
-            b"close" | b"join" if self.is_out_of_memory => (OOM.to_vec(), CommandEffect::Refused),
+            b"close" | b"join" if self.is_out_of_memory => (OOM.to_vec(), CommandEffect::Rejected),
             b"close" if is_gated && !is_own_gate => (protocol.nil(), CommandEffect::Other),
             b"close" => {
                 self.store(gate, &[format!("{}:", call.waited_ms + ttl_ms).as_bytes(), call.key].concat(), ttl_ms);
@@ -79,7 +82,9 @@ impl Master {
 
     /// Adds, renews or removes a reader, and lets the marker expire with the last one. Returns the reader's TTL.
     fn put_reader(&mut self, call: &ReadLockCall<'_>) -> u64 {
-        let (now, before, is_leaving) = (self.now_ms(), self.ttl_ms(call.lock), call.action == b"leave");
+        let now = self.now_ms();
+        let before = self.ttl_ms(call.lock);
+        let is_leaving = call.action == b"leave";
         let readers = self.readers.entry(call.lock.to_vec()).or_default();
         readers.retain(|_, deadline| before.is_some() && *deadline > now);
         let own = readers.remove(call.key).map_or(0, |deadline| deadline - now).max(call.ttl_ms);

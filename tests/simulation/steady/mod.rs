@@ -165,7 +165,8 @@ impl Scenario {
             _ if is_crowded => (2, 1),
             _ => (random.random_range(4..=6), random.random_range(1..=2)),
         };
-        let (victim, block) = (random.random_range(0..servers), log_uniform(&mut random, 3 * MS, 20 * MS));
+        let victim = random.random_range(0..servers);
+        let block = log_uniform(&mut random, 3 * MS, 20 * MS);
         let has_tracking = combination < 44;
         Self { seed, fault, lock, has_tracking, servers, victim, clients, callers_per_client, round_trip, block }
     }
@@ -180,7 +181,8 @@ impl Scenario {
             let shares =
                 (0..self.clients).map(|client| faulty.acquisitions[client] as f64 / normal.acquisitions[client] as f64);
             let share = shares.fold(f64::INFINITY, f64::min);
-            let (throughput, cost) = (faulty.throughput() / normal.throughput(), faulty.cost() / normal.cost());
+            let throughput = faulty.throughput() / normal.throughput();
+            let cost = faulty.cost() / normal.cost();
             for (violation, ratio, holds) in [
                 ("share", share, share >= MIN_SHARE && !normal.acquisitions.contains(&0)),
                 ("throughput", throughput, throughput >= window.min_throughput),
@@ -301,7 +303,8 @@ impl Client {
     async fn run(self: Arc<Self>, context: Arc<SessionContext>) {
         let Scenario { callers_per_client, round_trip, .. } = self.scenario;
         let spawn = |calls: u64, hold_until: Nanos| {
-            let (client, own) = (Arc::clone(&self), Arc::clone(&context));
+            let client = Arc::clone(&self);
+            let own = Arc::clone(&context);
             context.handle().spawn(async move {
                 for _ in 0..calls {
                     client.call(&own, hold_until).await;
@@ -336,7 +339,8 @@ impl Client {
             Some(_) => (Duration::MAX, PATIENCE),
             None => (Duration::MAX, Duration::MAX),
         };
-        let (request, (cancel, canceled)) = (self.request(timeout), oneshot::channel());
+        let request = self.request(timeout);
+        let (cancel, canceled) = oneshot::channel();
         let call = pin!(acquire(context, &request, canceled.fuse()));
         let result = match select(call, context.handle().sleep(cancel_after)).await {
             Either::Left((Ok(held), _)) => {

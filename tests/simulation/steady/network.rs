@@ -85,9 +85,18 @@ impl Network {
                 tracked: BTreeMap::new(),
             }
         };
-        let (servers, random) = ((0..servers).map(server).collect(), StdRng::seed_from_u64(seed));
-        let (clients, commands, actions, connections, messages, sent, timers) = Default::default();
-        Self { servers, clients, commands, time, random, actions, connections, messages, sent, timers }
+        Self {
+            servers: (0..servers).map(server).collect(),
+            clients: Vec::new(),
+            commands: 0,
+            time,
+            random: StdRng::seed_from_u64(seed),
+            actions: Arc::default(),
+            connections: Vec::new(),
+            messages: BTreeMap::new(),
+            sent: 0,
+            timers: Vec::new(),
+        }
     }
 
     /// Adds a client whose connection list starts with the server `first`.
@@ -148,16 +157,15 @@ impl Network {
         for action in actions {
             match action {
                 Action::Connect { master: server, socket, .. } => {
-                    let ((requests, tracks_next, last_arrival), protocol) = (Default::default(), Protocol::Resp2);
                     self.connections.push(Connection {
                         client,
                         server,
                         socket,
-                        requests,
-                        protocol,
-                        tracks_next,
+                        requests: CommandParser::default(),
+                        protocol: Protocol::Resp2,
+                        tracks_next: false,
                         is_dropped: false,
-                        last_arrival,
+                        last_arrival: [0; 2],
                     });
                     self.send(self.connections.len() - 1, Direction::ToClient, Vec::new());
                 }

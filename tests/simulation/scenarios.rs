@@ -1,0 +1,261 @@
+//! The scenarios, each of which reshapes a random plan to reach a situation that chance alone would rarely produce.
+
+use rand::RngExt;
+use rand::rngs::StdRng;
+use redlock::timing::REPLY_TIMEOUT;
+
+use crate::simulation::faults::Fault;
+use crate::simulation::plan::{Plan, SEND_BUFFER_BYTES, draw_client, log_uniform, run_length};
+use crate::simulation::server::master::Kind;
+use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
+
+/// The seeds of one scenario are this far apart.
+const CYCLE: u64 = 20;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scenario {
+    /// The random plan as it is, with or without random faults.
+    Random,
+    /// One client's callers wait for one lock on a busy machine. Time passes within a turn, and the process is often
+    /// descheduled for a few milliseconds, so replies and timers become due together.
+    BusyMachine,
+    /// Many clients wait for one lock, and some of them crash.
+    ClientCrashes,
+    /// The clients' machines are suspended, for half a TTL or for several.
+    Suspends,
+    /// Each lock is released by another client, which knows only the lock value. A minority of masters keeps restarting.
+    ReleaseByOthers,
+    /// Opening a connection takes longer than a round, and callers have enough attempts to overcome that.
+    HighLatency,
+    /// All masters freeze under busy clients, whose callers make only one or two attempts.
+    TotalOutage,
+    /// Far more calls want one lock than it can serve. Each waits for a few round trips, and holds the lock briefly.
+    Overload,
+    /// Callers stop reading replies in the middle of an extension, while the driver keeps renewing the lease.
+    BlockedEventLoop,
+    /// A minority of the masters is down, and an operator deletes the locks on all others.
+    Deletions,
+    /// The reads of one lock overlap all the time, with different TTLs, and few callers write.
+    BusyReaders,
+}
+
+impl Plan {
+    /// Chooses the scenario by the seed. The two costliest scenarios give up some of their small seeds.
+    pub fn choose_scenario(&self, random: &mut StdRng) -> Scenario {
+        match self.seed % CYCLE {
+            1 if self.is_small() => Scenario::BusyMachine,
+            3 if self.is_small() => Scenario::ClientCrashes,
+            5 => Scenario::Suspends,
+            6 if self.masters.len() > 2 => Scenario::ReleaseByOthers,
+            7 => Scenario::HighLatency,
+            9 if !self.is_small() || random.random_bool(0.3) => Scenario::TotalOutage,
+            11 if self.is_small() && random.random_bool(0.5) => Scenario::Overload,
+            13 if self.is_small() => Scenario::BlockedEventLoop,
+            17 => Scenario::Deletions,
+            _ => Scenario::Random,
+        }
+    }
+
+    /// Whether this is a seed of [`Scenario::BusyReaders`], which can only be chosen once the readers are drawn.
+    pub fn suits_busy_readers(&self) -> bool {
+        self.seed % CYCLE == 19 && self.readers > 0.0
+    }
+
+    pub fn apply_scenario(&mut self, scenario: Scenario, random: &mut StdRng) {
+        self.scenario = scenario;
+        match scenario {
+            Scenario::Random => {}
+            Scenario::BusyMachine => self.draw_busy_machine(random),
+            Scenario::ClientCrashes => self.draw_client_crashes(random),
+            Scenario::Suspends => self.draw_suspends(random),
+            Scenario::ReleaseByOthers => self.draw_release_by_others(random),
+            Scenario::HighLatency => self.draw_high_latency(random),
+            Scenario::TotalOutage => self.draw_total_outage(random),
+            Scenario::Overload => self.draw_overload(random),
+            Scenario::BlockedEventLoop => self.block_event_loops(),
+            Scenario::Deletions => self.draw_deletions(random),
+            Scenario::BusyReaders => self.draw_busy_readers(random),
+        }
+    }
+
+    fn draw_busy_machine(&mut self, random: &mut StdRng) {
+        const PAUSE_INTERVAL: Nanos = 10 * MS;
+        self.use_fast_network(random);
+        self.clients.truncate(1);
+        self.clients[0].workers = random.random_range(4..=6);
+        self.resources = 1;
+        self.operations = 8;
+        self.tick = 1;
+        self.ttl_ms = 500;
+        self.end = 2 * SECOND;
+        self.lost_pushes = 0.0;
+        self.retry_delay = 30 * MS;
+        self.timeout = Some(30 * SECOND);
+        for pause in 0..self.end / PAUSE_INTERVAL {
+            let duration = random.random_range(MS..=8 * MS);
+            self.faults.push((pause * PAUSE_INTERVAL, Fault::Pause { client: 0, duration }));
+        }
+    }
+
+    fn draw_client_crashes(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.clients = (0..random.random_range(3..=5)).map(|_| draw_client(random)).collect();
+        self.draw_delays(random);
+        self.set_delays(|| random.random_range(MS / 20..=MS));
+        self.resources = 1;
+        self.operations = 30;
+        self.timeout = Some(20 * SECOND);
+        self.retry_delay = log_uniform(random, 50, 1000) * MS;
+        for client in 0..random.random_range(1..self.clients.len()) {
+            let crash = Fault::Crash { client, is_killed: random.random_bool(0.5) };
+            self.faults.push((random.random_range(0..self.end / 2), crash));
+        }
+    }
+
+    fn draw_suspends(&mut self, random: &mut StdRng) {
+        self.ttl_ms = self.ttl_ms.max(log_uniform(random, 2000, 8000));
+        self.end = 10 * SECOND;
+        for client in 0..self.clients.len() {
+            let duration = log_uniform(random, self.ttl_ms / 2, 4 * self.ttl_ms) * MS;
+            self.faults.push((random.random_range(0..self.end), Fault::Suspend { client, duration }));
+        }
+    }
+
+    fn draw_release_by_others(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.ttl_ms = self.ttl_ms.max(8000);
+        self.extends = 0.0;
+        self.renews = 0.0;
+        for master in 0..self.largest_minority() {
+            for _ in 0..3 {
+                let at = random.random_range(0..self.end);
+                let duration = log_uniform(random, 500, 5000) * MS;
+                self.faults.push((at, Fault::Kill { master, duration, loses_data: false }));
+            }
+        }
+        // With higher latency, the backfill of a recovered master is more likely to race with the release.
+        if self.is_small() && random.random_bool(0.5) {
+            self.set_delays(|| random.random_range(5 * MS..=12 * MS));
+            self.jitter = 0;
+            self.socket_timeout = SECOND;
+        }
+    }
+
+    fn draw_high_latency(&mut self, random: &mut StdRng) {
+        self.use_reliable_network();
+        self.set_delays(|| random.random_range(100..=200) * MS);
+        self.jitter = 0;
+        self.attempts = 30;
+        self.retry_delay = 200 * MS;
+        self.timeout = None;
+        self.ttl_ms = self.ttl_ms.max(5000);
+        self.socket_timeout = as_nanos(REPLY_TIMEOUT);
+    }
+
+    fn draw_total_outage(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.clients.truncate(2);
+        self.set_workers(|| random.random_range(4..=8));
+        self.attempts = random.random_range(1..=2);
+        self.timeout = None;
+        self.retry_delay = log_uniform(random, 2, 50) * MS;
+        self.end = SECOND;
+        self.freeze_all_masters(random);
+        self.operations = 300;
+    }
+
+    fn draw_overload(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.clients.truncate(random.random_range(1..=3));
+        self.set_workers(|| random.random_range(4..=8));
+        for master in &mut self.masters {
+            master.kind = Kind::Valkey9;
+        }
+        self.untracked.fill(false);
+        self.set_delays(|| random.random_range(4 * MS..=6 * MS));
+        self.jitter = 0;
+        self.lost_pushes = 0.0;
+        self.late_pushes = 0.0;
+        self.resources = 1;
+        self.operations = 100;
+        self.min_think_time = MS / 10;
+        self.extends = 0.0;
+        self.renews = 0.0;
+        self.timeout = Some(log_uniform(random, 10, 150) * MS);
+    }
+
+    fn block_event_loops(&mut self) {
+        self.renews = 1.0;
+        self.mixes_ttls = 0.8;
+        self.blocked_extensions = 0.8;
+    }
+
+    fn draw_deletions(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        let minority = self.largest_minority();
+        let failing = random.random_range(0..=minority).max(1).min(minority);
+        for master in 0..failing {
+            let fault = if random.random_bool(0.8) {
+                Fault::Kill { master, duration: self.end, loses_data: false }
+            } else {
+                Fault::Freeze { master, duration: self.end }
+            };
+            self.faults.push((0, fault));
+        }
+        for _ in 0..12 {
+            self.faults.push((random.random_range(0..self.end), Fault::Delete));
+        }
+        self.extends = 1.0;
+        self.renews = random.random_range(0.0..=1.0);
+        self.operations *= 2;
+    }
+
+    fn draw_busy_readers(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.clients.truncate(2);
+        self.set_workers(|| random.random_range(4..=6));
+        self.resources = 1;
+        self.operations = 60;
+        self.readers = 0.95;
+        self.extends = 0.6;
+        self.mixes_ttls = 0.8;
+        self.short_timeouts = 0.0;
+        self.timeout = Some(20 * SECOND);
+        self.retry_delay = 200 * MS;
+    }
+
+    /// Removes all faults, late packets, fragments and small send buffers.
+    fn use_reliable_network(&mut self) {
+        self.faults.clear();
+        self.late_per_mille = 0;
+        self.max_fragment_bytes = usize::MAX;
+        self.send_buffer_bytes = SEND_BUFFER_BYTES;
+    }
+
+    /// Makes the network reliable and low-latency, with enough time for every operation.
+    fn use_fast_network(&mut self, random: &mut StdRng) {
+        self.use_reliable_network();
+        self.set_delays(|| random.random_range(MS / 20..=MS));
+        self.jitter = random.random_range(0..=1);
+        self.ttl_ms = self.ttl_ms.max(log_uniform(random, 500, 4000));
+        self.end = run_length(self.ttl_ms);
+        self.socket_timeout = log_uniform(random, 200, 1000) * MS;
+        self.min_think_time = 20 * MS;
+    }
+
+    fn set_delays(&mut self, mut draw: impl FnMut() -> Nanos) {
+        for delay in self.delays.iter_mut().flatten() {
+            *delay = draw();
+        }
+    }
+
+    fn set_workers(&mut self, mut draw: impl FnMut() -> usize) {
+        for client in &mut self.clients {
+            client.workers = draw();
+        }
+    }
+
+    fn largest_minority(&self) -> usize {
+        (self.masters.len() - 1) / 2
+    }
+}

@@ -1,0 +1,63 @@
+//! Recognizes the commands that acquire, extend and release a lock.
+
+use redlock::wire::queue;
+use redlock::wire::script::SHORTEN;
+
+use crate::simulation::server::master::number;
+use crate::simulation::server::read_lock_script::ReadLockCall;
+use crate::simulation::server::resp::Command;
+
+/// A resource and its lock value.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LockId {
+    pub resource: Vec<u8>,
+    pub key: Vec<u8>,
+}
+
+impl LockId {
+    pub fn new(resource: &[u8], key: &[u8]) -> Self {
+        Self { resource: resource.to_vec(), key: key.to_vec() }
+    }
+}
+
+/// Returns the lock that `command` acquires, and its TTL in milliseconds.
+pub fn parse_acquire(command: &Command) -> Option<(LockId, u64)> {
+    if let Some(call) = ReadLockCall::of(command) {
+        return (call.action == b"join").then(|| (LockId::new(call.lock, call.key), call.ttl_ms));
+    }
+    match *words(command) {
+        [b"SET", resource, key, _, _, ttl_ms] | [b"EVAL" | b"EVALSHA", _, b"2", resource, _, key, ttl_ms, _, _] => {
+            Some((LockId::new(resource, key), number(ttl_ms)))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the lock value that `command` extends.
+pub fn parse_extend(command: &Command) -> Option<&[u8]> {
+    if let Some(call) = ReadLockCall::of(command) {
+        return (call.action == b"renew").then_some(call.key);
+    }
+    let [b"EVAL" | b"EVALSHA", script, b"1", _, key, _] = *words(command) else { return None };
+    (script != SHORTEN.as_bytes() && script != queue::SCRIPT.as_bytes()).then_some(key)
+}
+
+/// Returns the lock that `command` releases.
+pub fn parse_release(command: &Command) -> Option<LockId> {
+    if let Some(call) = ReadLockCall::of(command) {
+        return (call.action == b"leave").then(|| LockId::new(call.lock, call.key));
+    }
+    match *words(command) {
+        [b"DELIFEQ", resource, key] | [b"EVAL" | b"EVALSHA", _, b"1", resource, key] => {
+            Some(LockId::new(resource, key))
+        }
+        [b"EVAL" | b"EVALSHA", script, b"1", resource, key, _] if script == SHORTEN.as_bytes() => {
+            Some(LockId::new(resource, key))
+        }
+        _ => None,
+    }
+}
+
+fn words(command: &Command) -> Vec<&[u8]> {
+    command.iter().map(Vec::as_slice).collect()
+}

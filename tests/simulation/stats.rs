@@ -1,0 +1,43 @@
+//! Counters that show what a run, or many runs, exercised.
+
+use std::fmt;
+
+use crate::simulation::time::{MS, Nanos};
+
+#[derive(Debug, Default)]
+pub struct Stats {
+    pub events: u64,
+    pub commands: u64,
+    pub acquisitions: u64,
+    /// How many acquisitions were contended, had a fencing token, and needed only one proposal for that token.
+    pub contended: u64,
+    pub tokens: u64,
+    pub first_proposal_tokens: u64,
+    pub extensions: u64,
+    pub losses: u64,
+    /// The total time from call to acquisition.
+    pub waited: Nanos,
+}
+
+impl Stats {
+    pub fn add(&mut self, other: &Self) {
+        self.events += other.events;
+        self.commands += other.commands;
+        self.acquisitions += other.acquisitions;
+        self.contended += other.contended;
+        self.tokens += other.tokens;
+        self.first_proposal_tokens += other.first_proposal_tokens;
+        self.extensions += other.extensions;
+        self.losses += other.losses;
+        self.waited += other.waited;
+    }
+}
+
+impl fmt::Display for Stats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} acquisitions, {} of them contended, ", self.acquisitions, self.contended)?;
+        write!(f, "{} with a token, {} of those in one round, ", self.tokens, self.first_proposal_tokens)?;
+        write!(f, "{} extensions, {} losses, {} commands, ", self.extensions, self.losses, self.commands)?;
+        write!(f, "{} ms of waiting, {} events", self.waited / MS, self.events)
+    }
+}
