@@ -150,9 +150,8 @@ SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev \
 mutants: | .venv/bin/python
 	$(BIN)/python tests/simulation/mutate.py
 
-# Seeds from 2^40 on generate small scenarios.
 test-rust: | rust # tests/replies and the tests skipped here run in `test-mutants`, with optimizations
-	FIRST_SEED=$$((1 << 40)) SEEDS=100 STEADY_SEEDS=2 $(SHORT_TESTS) --lib --test simulation -- --skip broken_assumptions --skip replays
+	SEEDS=100 STEADY_SEEDS=2 $(SHORT_TESTS) --lib --test simulation -- --skip broken_assumptions --skip replays --skip large_runs
 
 test-schedules: # test many thread interleavings
 	$(SHORT_TESTS) --lib --features schedules schedules

@@ -5,6 +5,7 @@
 
 use rand::RngExt;
 use rand::rngs::StdRng;
+use strum::{EnumDiscriminants, EnumIter};
 
 use crate::simulation::network::Packet;
 use crate::simulation::plan::{Plan, log_uniform, one_of, resource_names};
@@ -13,7 +14,8 @@ use crate::simulation::time::{FOREVER, MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
 
 /// An injected fault.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, EnumDiscriminants)]
+#[strum_discriminants(name(FaultKind), derive(PartialOrd, Ord, EnumIter))]
 pub enum Fault {
     /// A master's process freezes, but its kernel keeps running.
     Freeze { master: usize, duration: Nanos },
@@ -149,7 +151,7 @@ impl World {
     pub fn inject_fault(&mut self, index: usize) {
         let now = self.now();
         let (_, fault) = self.plan.faults[index].clone();
-        self.safety.recheck_quorums();
+        self.record_fault(&fault);
         self.log(|| format!("FAULT {fault:?}"));
         match fault {
             Fault::Freeze { master, duration } => {

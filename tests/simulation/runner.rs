@@ -13,7 +13,7 @@ use crate::simulation::Mutant;
 use crate::simulation::checks::Violation;
 use crate::simulation::faults::ViolatedAssumption;
 use crate::simulation::host::lock;
-use crate::simulation::plan::Plan;
+use crate::simulation::plan::{FIRST_SMALL_SEED, Plan};
 use crate::simulation::stats::Stats;
 use crate::simulation::world::{Outcome, World};
 
@@ -38,6 +38,11 @@ impl Seeds {
     #[cfg(feature = "mutants")]
     pub const fn until(self, enough: usize) -> Self {
         Self { enough, ..self }
+    }
+
+    /// Whether these seeds can generate every scenario.
+    pub const fn reach_all_scenarios(&self) -> bool {
+        self.first >= FIRST_SMALL_SEED && self.step == 1
     }
 
     /// Selects `SEEDS` seeds, as many as fit into `SECONDS`, or `count`, starting at `FIRST_SEED`. `STEP` is the

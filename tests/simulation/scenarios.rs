@@ -3,6 +3,7 @@
 use rand::RngExt;
 use rand::rngs::StdRng;
 use redlock::timing::REPLY_TIMEOUT;
+use strum::EnumIter;
 
 use crate::simulation::faults::Fault;
 use crate::simulation::plan::{Plan, SEND_BUFFER_BYTES, draw_client, log_uniform, run_length};
@@ -12,7 +13,7 @@ use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 /// The seeds of one scenario are this far apart.
 const CYCLE: u64 = 20;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumIter)]
 pub enum Scenario {
     /// The random plan as it is, with or without random faults.
     Random,

@@ -1,7 +1,10 @@
 //! Counters that show what a run, or many runs, exercised.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
+use crate::simulation::faults::FaultKind;
+use crate::simulation::scenarios::Scenario;
 use crate::simulation::time::{MS, Nanos};
 
 #[derive(Debug, Default)]
@@ -17,6 +20,10 @@ pub struct Stats {
     pub losses: u64,
     /// The total time from call to acquisition.
     pub waited: Nanos,
+    /// The scenarios in which a lock was acquired.
+    pub scenarios: BTreeSet<Scenario>,
+    /// The faults that occurred while a lock was in use.
+    pub faults: BTreeSet<FaultKind>,
 }
 
 impl Stats {
@@ -30,6 +37,8 @@ impl Stats {
         self.extensions += other.extensions;
         self.losses += other.losses;
         self.waited += other.waited;
+        self.scenarios.extend(&other.scenarios);
+        self.faults.extend(&other.faults);
     }
 }
 

@@ -16,6 +16,7 @@ use redlock::wire::shared::MARKER;
 
 use crate::simulation::checks::leases::LeaseRecord;
 use crate::simulation::checks::queue::Refreshes;
+use crate::simulation::faults::Fault;
 use crate::simulation::host::lock;
 use crate::simulation::network::Conn;
 use crate::simulation::plan::Sharing;
@@ -280,6 +281,7 @@ impl World {
         self.hash_result(&(op, held.validity_ms, key));
         self.hash_result(&held.token.map(|token| token.number));
         self.log(|| format!("op {op}: ACQUIRED {} for {} ms", key.escape_ascii(), held.validity_ms));
+        self.stats.scenarios.insert(self.plan.scenario);
         self.stats.acquisitions += 1;
         self.stats.contended += u64::from(self.history.ops[op].is_contended);
         self.stats.tokens += u64::from(held.token.is_some());
@@ -562,6 +564,14 @@ impl World {
         self.history.occupied_until.insert((master, resource.to_vec()), until.max(read_until));
         if let Some(round) = self.history.rounds.get_mut(key) {
             round.stored_until.insert(master, until);
+        }
+    }
+
+    /// Records a fault. It counts as tested only if a lock is being acquired, held or released at the time.
+    pub fn record_fault(&mut self, fault: &Fault) {
+        self.safety.recheck_quorums();
+        if self.history.ops.iter().any(|op| op.is_running) {
+            self.stats.faults.insert(fault.into());
         }
     }
 
