@@ -5,6 +5,7 @@
 
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
 use strum::{EnumDiscriminants, EnumIter};
 
 use crate::simulation::network::Packet;
@@ -23,6 +24,8 @@ pub enum Fault {
     Kill { master: usize, duration: Nanos, loses_data: bool },
     /// A master's machine loses power temporarily.
     PowerCut { master: usize, duration: Nanos, loses_data: bool },
+    /// A master closes all its connections gracefully and keeps running, as on an idle timeout or `CLIENT KILL`.
+    Close { master: usize },
     /// All connections between a client and a master are reset.
     Reset { client: usize, master: usize },
     /// A master drops its connections to a client without notifying the client.
@@ -88,17 +91,20 @@ impl Plan {
         let master = random.random_range(0..self.masters.len());
         let duration = log_uniform(random, 1, 2000) * MS;
         let loses_data = false;
-        match random.random_range(0..19) {
-            0..=3 => Fault::Freeze { master, duration },
-            4..=5 => Fault::Kill { master, duration, loses_data },
-            6 => Fault::PowerCut { master, duration, loses_data },
-            7..=8 => Fault::Reset { client, master },
-            9 => Fault::HalfOpen { client, master },
-            10..=13 => Fault::Stall { client, master, duration, reset: random.random_bool(0.4) },
-            14..=16 => Fault::Pause { client, duration: duration.min(3 * self.ttl_ms * MS) },
-            17 => Fault::FlushScripts { master },
-            _ => Fault::OutOfMemory { master, duration },
-        }
+        let faults_by_weight = [
+            (4, Fault::Freeze { master, duration }),
+            (2, Fault::Kill { master, duration, loses_data }),
+            (1, Fault::PowerCut { master, duration, loses_data }),
+            (2, Fault::Close { master }),
+            (2, Fault::Reset { client, master }),
+            (1, Fault::HalfOpen { client, master }),
+            (4, Fault::Stall { client, master, duration, reset: random.random_bool(0.4) }),
+            (3, Fault::Pause { client, duration: duration.min(3 * self.ttl_ms * MS) }),
+            (1, Fault::FlushScripts { master }),
+            (1, Fault::OutOfMemory { master, duration }),
+        ];
+        let (_, fault) = faults_by_weight.choose_weighted(random, |(weight, _)| *weight).unwrap();
+        fault.clone()
     }
 
     /// Makes all masters unresponsive simultaneously, for longer than any caller waits. The run continues afterward.
@@ -167,6 +173,10 @@ impl World {
                 self.drop_connections(master, None);
                 self.restart(master, duration, loses_data);
                 self.nodes[master].unpowered_until = self.nodes[master].down_until;
+            }
+            Fault::Close { master } => {
+                self.drop_connections(master, Some(&Packet::Fin));
+                self.mark_master_faulty(master, now);
             }
             Fault::Reset { client, master } => self.reset_all(client, master),
             Fault::HalfOpen { client, master } => self.half_open(client, master),
