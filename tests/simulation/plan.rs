@@ -150,7 +150,7 @@ impl Plan {
         {
             plan.retry_delay = plan.retry_delay.max(timeout / 10);
         }
-        if plan.assumptions_hold() {
+        if plan.assumptions_hold() && plan.scenario != Scenario::SimultaneousCallers {
             plan.draw_lock_kinds(random);
         }
         plan

@@ -13,6 +13,9 @@ use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 /// The seeds of one scenario are this far apart.
 const CYCLE: u64 = 20;
 
+/// How often the callers of [`Scenario::SimultaneousCallers`] start. The previous lock has long expired by then.
+pub const CRON_INTERVAL: Nanos = 5 * SECOND;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumIter)]
 pub enum Scenario {
     /// The random plan as it is, with or without random faults.
@@ -34,6 +37,9 @@ pub enum Scenario {
     Overload,
     /// Callers stop reading replies in the middle of an extension, while the driver keeps renewing the lease.
     BlockedEventLoop,
+    /// Each client is near another master, and all call `lock()` on a free lock at the same moment, with one attempt,
+    /// like cron jobs in several zones. A minority of the masters may be down.
+    SimultaneousCallers,
     /// A minority of the masters is down, and an operator deletes the locks on all others.
     Deletions,
     /// The reads of one lock overlap all the time, with different TTLs, and few callers write.
@@ -52,6 +58,7 @@ impl Plan {
             9 if !self.is_small() || random.random_bool(0.3) => Scenario::TotalOutage,
             11 if self.is_small() && random.random_bool(0.5) => Scenario::Overload,
             13 if self.is_small() => Scenario::BlockedEventLoop,
+            15 if self.is_small() => Scenario::SimultaneousCallers,
             17 => Scenario::Deletions,
             _ => Scenario::Random,
         }
@@ -74,6 +81,7 @@ impl Plan {
             Scenario::TotalOutage => self.draw_total_outage(random),
             Scenario::Overload => self.draw_overload(random),
             Scenario::BlockedEventLoop => self.block_event_loops(),
+            Scenario::SimultaneousCallers => self.draw_simultaneous_callers(random),
             Scenario::Deletions => self.draw_deletions(random),
             Scenario::BusyReaders => self.draw_busy_readers(random),
         }
@@ -189,6 +197,30 @@ impl Plan {
         self.renews = 1.0;
         self.mixes_ttls = 0.8;
         self.blocked_extensions = 0.8;
+    }
+
+    fn draw_simultaneous_callers(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.clients = (0..random.random_range(2..=5)).map(|_| draw_client(random)).collect();
+        self.set_workers(|| 1);
+        self.draw_delays(random);
+        self.set_delays(|| random.random_range(MS..=2 * MS));
+        for (client, delays) in self.delays.iter_mut().enumerate() {
+            delays[client % self.masters.len()] = MS / 10;
+        }
+        self.resources = 1;
+        self.attempts = 1;
+        self.timeout = None;
+        self.ttl_ms = 1000;
+        self.extends = 0.0;
+        self.renews = 0.0;
+        self.cancels = 0.0;
+        self.end = 4 * CRON_INTERVAL;
+        self.operations = usize::MAX;
+        for _ in 0..random.random_range(0..=self.largest_minority()) {
+            let master = random.random_range(0..self.masters.len());
+            self.faults.push((0, Fault::Kill { master, duration: self.end, loses_data: false }));
+        }
     }
 
     fn draw_deletions(&mut self, random: &mut StdRng) {

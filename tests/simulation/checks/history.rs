@@ -312,6 +312,7 @@ impl World {
         self.end_wait(op);
         self.check_quorum_contacted(op, votes);
         self.check_uncontended_acquire(op, false);
+        self.check_someone_wins(op);
         if let Some(key) = self.history.ops[op].keys.last().cloned() {
             // After a timeout, or if all permits were held, the votes may not be those of the last round.
             if self.plan.timeout.is_none() && !self.plan.is_semaphore {

@@ -96,6 +96,19 @@ impl World {
         }
     }
 
+    /// Checks, when a call fails, that one of the calls that began with it has acquired the lock or still can.
+    pub fn check_someone_wins(&mut self, op: usize) {
+        if self.plan.scenario != Scenario::SimultaneousCallers {
+            return;
+        }
+        let began = self.history.ops[op].wait.start;
+        let has_won = |call: &Op| call.keys.iter().any(|key| self.history.rounds[key].is_acquired);
+        let mut calls = self.history.ops.iter().filter(|call| call.wait.start == began);
+        if !calls.any(|call| call.is_waiting() || has_won(call)) {
+            self.violation(Violation::NoWinner, &format!("all calls that began at {} ms failed", began / MS));
+        }
+    }
+
     /// Checks that an uncontended acquisition succeeds in its first round, without unnecessary round trips.
     pub fn check_uncontended_acquire(&mut self, op: usize, is_acquired: bool) {
         let call = &self.history.ops[op];

@@ -38,6 +38,8 @@ pub enum Violation {
     WrongReply,
     /// Without faults or contention, the first attempt succeeds, in one round trip if the connections are open.
     SlowUncontendedAcquire,
+    /// If several callers attempt a free lock at the same moment, one of them acquires it.
+    NoWinner,
     /// Each fencing token is greater than all earlier tokens of the same lock.
     TokenOrder,
     /// An extension never revives a lock that has expired, or that a quorum no longer has.

@@ -20,7 +20,7 @@ use crate::simulation::checks::history::Op;
 use crate::simulation::client::driver::drift_ms;
 use crate::simulation::client::holder::{Hold, by_value};
 use crate::simulation::plan::{Sharing, chance, log_uniform, resource_names};
-use crate::simulation::scenarios::Scenario;
+use crate::simulation::scenarios::{CRON_INTERVAL, Scenario};
 use crate::simulation::time::{MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
 
@@ -117,8 +117,11 @@ impl World {
 
     /// Schedules a worker's next acquisition.
     pub fn rest(&mut self, worker: usize) {
-        let longest = if self.plan.scenario == Scenario::Overload { 20 * MS } else { self.plan.ttl_ms * MS / 2 };
-        let think_time = log_uniform(&mut self.random, self.plan.min_think_time, longest);
+        let think_time = match self.plan.scenario {
+            Scenario::SimultaneousCallers => CRON_INTERVAL - self.now() % CRON_INTERVAL,
+            Scenario::Overload => log_uniform(&mut self.random, self.plan.min_think_time, 20 * MS),
+            _ => log_uniform(&mut self.random, self.plan.min_think_time, self.plan.ttl_ms * MS / 2),
+        };
         self.workers[worker].activity = Activity::Resting;
         self.schedule_in(think_time, Event::Step { worker });
     }
