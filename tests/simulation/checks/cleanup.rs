@@ -295,10 +295,11 @@ impl World {
         op.wanted.iter().filter(|resource| ttl_ms(resource) > op.min_hold_ms).cloned().collect()
     }
 
-    pub fn check_key_expired(&mut self, master: usize, lock_id: &LockId) {
-        let is_due = self.history.expires_by[&(master, lock_id.clone())] <= self.now();
-        if is_due && self.nodes[master].master.has(&lock_id.resource, &lock_id.key) {
-            self.violation(Violation::Outlived, &format!("{} on master {master}", lock_id.key.escape_ascii()));
+    /// Asserts that the simulated master has expired a key on time. A failure is a bug in the simulator.
+    pub fn check_key_expired(&self, master: usize, lock_id: &LockId) {
+        if self.history.expires_by[&(master, lock_id.clone())] <= self.now() {
+            let has_key = self.nodes[master].master.has(&lock_id.resource, &lock_id.key);
+            assert!(!has_key, "{} outlived its TTL on master {master}", lock_id.key.escape_ascii());
         }
     }
 }

@@ -26,8 +26,6 @@ pub enum Violation {
     SetNotRolledBack,
     /// While a `SET` is outstanding, its release is not sent over another connection.
     ReleaseOvertookSet,
-    /// No key outlives its TTL.
-    Outlived,
     /// A master that gets a lock later than the others does not keep it longer.
     BackfillTtlTooLong,
     /// No call takes longer than its attempts, their releases and the retry delays allow.
