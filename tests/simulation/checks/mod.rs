@@ -46,7 +46,8 @@ pub enum Violation {
     ValidityOverstated,
     /// Callers that share a session and wait for the same lock are served in arrival order.
     OutOfTurn,
-    /// A waiting client acquires a free lock within one second plus a retry delay.
+    /// A waiting client attempts a free lock within two seconds plus a retry delay, even if notifications are lost. If
+    /// faults can stop the waiters ahead, the limit is five seconds plus a retry delay.
     MissedWakeup,
     /// A waiting client only retries after a change, or when its retry delay has elapsed.
     RetryStorm,
