@@ -16,15 +16,15 @@
 //! - A lock that an operator deleted (`Fault::Delete`) after its round began. Its caller does not count as a holder, for
 //!   `TwoHolders` as well as `NoQuorum`, and its token may be out of order.
 //! - `NoQuorum` and `Revived`, in the runs that violate an assumption on purpose.
-//! - `Revived`, for a renewed lease, whose concurrent renewal may backfill masters. `NoQuorum` still applies.
+//! - `check_not_revived`, for a renewed lease, whose concurrent renewal may backfill masters. `NoQuorum` still applies.
 //!
 //! Nothing else is exempt, and no tolerance from `bounds.rs` applies.
 //!
 //! # When they run
 //!
-//! Two holders can only begin to overlap when one is added or extended. `TwoHolders` is checked whenever one is added,
-//! and a lease can only be extended while it is valid. `NoQuorum` is sampled after every event, rather than at the
-//! instant when a key expires. `Event::CheckKeyExpired` adds a sample shortly after each expiry.
+//! `TwoHolders` is checked whenever a holder is added. An overlap could otherwise only begin with a lease that becomes
+//! valid again, which is reported as `Revived`. `NoQuorum` is sampled after every event, rather than at the instant
+//! when a key expires. `Event::CheckKeyExpired` adds a sample shortly after each expiry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,6 +48,8 @@ const CLOCK_READS_PER_TURN: u64 = 100;
 #[derive(Default)]
 pub struct Safety {
     holders: Vec<Holder>,
+    /// The callers whose lease has run out, until they release it.
+    expired: Vec<Holder>,
     /// The greatest fencing token so far, by resource.
     greatest_tokens: BTreeMap<Vec<u8>, u64>,
     /// When an operator last deleted each resource.
@@ -81,6 +83,7 @@ impl Safety {
 
     pub fn remove_holder(&mut self, key: &[u8]) {
         self.holders.retain(|holder| holder.key != key);
+        self.expired.retain(|holder| holder.key != key);
     }
 
     /// Must be called whenever a master executes a command or suffers a fault.
@@ -140,11 +143,23 @@ impl World {
         let ended: Vec<_> = holders.extract_if(.., |holder| !self.is_valid(holder)).collect();
         for holder in ended {
             self.check_expiry_was_announced(holder.op);
+            self.safety.expired.push(holder);
         }
         for holder in &mut holders {
             self.check_quorum(holder);
         }
         self.safety.holders = holders;
+        self.check_expiry_is_final();
+    }
+
+    /// Checks that a lease never becomes valid again, because another caller may hold its lock by then.
+    fn check_expiry_is_final(&mut self) {
+        let revived = self.safety.expired.iter().find(|holder| self.is_valid(holder));
+        if let Some(holder) = revived
+            && self.plan.assumptions_hold()
+        {
+            self.violation(Violation::Revived, &format!("the lease of op {} is valid again", holder.op));
+        }
     }
 
     /// Checks that a quorum has a holder's lock. This is stricter than mutual exclusion, because it needs no rival.
