@@ -19,7 +19,7 @@ SWITCH = """\
 
 use std::cell::Cell;
 
-/// A mutant: a deliberate bug, modeled on bugs in other lock managers.
+/// A mutant: a deliberate bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mutant {{
 {variants}}}
@@ -27,6 +27,11 @@ pub enum Mutant {{
 impl Mutant {{
     /// Every mutant, in the order of `mutants.diff`.
     pub const ALL: &[Self] = &[{all}];
+
+    /// The names of the violations that this mutant must cause, separated by spaces.
+    pub const fn violations(self) -> &'static str {{
+        match self {{ {violations} }}
+    }}
 }}
 
 thread_local! {{
@@ -64,11 +69,17 @@ def find(source: str, function: str, code: str) -> tuple[int, int]:
 def mutants() -> dict[str, str]:
     """Return the contents of the mutated and generated files, keyed by path relative to the repository root."""
     notes = re.sub(r"^#.*\n", "", Path(__file__).with_name("mutants.diff").read_text(), flags=re.MULTILINE)
-    bugs: dict[str, str] = {}
+    descriptions: dict[str, str] = {}
+    violations: dict[str, str] = {}
     changes: dict[str, dict[tuple[int, int], str]] = defaultdict(lambda: defaultdict(str))
     for note in notes.strip().split("\n\n"):
         head, *hunks = note.split("\n@@ ")
-        bug, bugs[bug] = head.split(": ", 1)
+        header = re.fullmatch(r"(\w+): (.+)\n= (.+)", head)
+        if not header:
+            raise SystemExit(f"mutants.diff: expected 'Name: description' and '= Violation', found {head!r}")
+        bug = header[1]
+        descriptions[bug] = header[2]
+        violations[bug] = header[3]
         for hunk in hunks:
             place, *lines = hunk.split("\n")
             file, _, function = place.partition(" ")
@@ -80,8 +91,11 @@ def mutants() -> dict[str, str]:
         for (start, end), choice in sorted(choices.items(), reverse=True):
             source = f"{source[:start]}({choice}{{ {source[start:end]} }}){source[end:]}"
         files[file] = source
-    variants = "".join(f"    /// {what}\n    {bug},\n" for bug, what in bugs.items())
-    files["src/mutants.rs"] = SWITCH.format(variants=variants, all=", ".join(f"Self::{bug}" for bug in bugs))
+    files["src/mutants.rs"] = SWITCH.format(
+        variants="".join(f"    /// {description}\n    {bug},\n" for bug, description in descriptions.items()),
+        all=", ".join(f"Self::{bug}" for bug in descriptions),
+        violations=", ".join(f'Self::{bug} => "{names}"' for bug, names in violations.items()),
+    )
     files["src/lib.rs"] = f"#![allow(unused)]{(ROOT / 'src/lib.rs').read_text()}pub mod mutants;\n"
     return files
 

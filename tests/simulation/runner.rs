@@ -25,7 +25,7 @@ pub struct Seeds {
     /// The stride between seeds.
     step: u64,
     duration: Option<Duration>,
-    /// Stop after this many failures.
+    /// Stop after this many failures, once they include the violations that the mutant must cause.
     enough: usize,
 }
 
@@ -129,6 +129,12 @@ impl fmt::Display for Run {
     }
 }
 
+/// The violations that `mutant` must cause, according to `mutants.diff`.
+pub fn expected_violations(mutant: Mutant) -> BTreeSet<Violation> {
+    let parse = |name: &str| name.parse().unwrap_or_else(|_| panic!("mutants.diff: {name} is not a `Violation`"));
+    mutant.violations().split(' ').map(parse).collect()
+}
+
 /// Runs one seed.
 pub fn one(
     seed: u64,
@@ -153,11 +159,12 @@ pub fn run(seeds: Seeds, mutant: Option<Mutant>, violated_assumption: Option<Vio
     let began = BootClock.now();
     let next_index = AtomicU64::new(0);
     let run = Mutex::new(Run::default());
+    let expected = mutant.map(expected_violations).unwrap_or_default();
+    let has_enough_failures = |run: &Run| run.failures.len() >= seeds.enough && run.violations().is_superset(&expected);
     let work = || loop {
         let is_time_up = seeds.duration.is_some_and(|duration| BootClock.now().since(began) >= duration);
-        let has_enough_failures = lock(&run).failures.len() >= seeds.enough;
         let index = next_index.fetch_add(1, Ordering::Relaxed);
-        if is_time_up || has_enough_failures || index >= seeds.count {
+        if is_time_up || has_enough_failures(&lock(&run)) || index >= seeds.count {
             return;
         }
         let seed = seeds.first + index * seeds.step;

@@ -12,8 +12,10 @@ pub mod queue;
 pub mod replies;
 pub mod safety;
 
-/// A kind of failure. Each comment states the invariant that was violated.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+use strum::{EnumIter, EnumString};
+
+/// A kind of failure. Each comment states the invariant that was violated, and each kind has a mutant that causes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumIter, EnumString)]
 pub enum Violation {
     /// Two clients never hold the same lock at the same time, each within the validity on its own clock, unless both are
     /// readers.
