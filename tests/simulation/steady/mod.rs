@@ -15,7 +15,6 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use redlock::engine::release::{Subject, release};
 use redlock::engine::request::{Request, Retry, Role, Target};
@@ -23,10 +22,11 @@ use redlock::engine::shared_lease::{Listener, SharedLease};
 use redlock::engine::{SessionContext, renew};
 use redlock::lease::{Lease, Reason, Ttl};
 use redlock::quorum::majority;
+use strum::{EnumIter, IntoEnumIterator};
 use tokio::sync::oneshot;
 
 use crate::simulation::acquire::acquire;
-use crate::simulation::plan::log_uniform;
+use crate::simulation::plan::{log_uniform, one_of};
 use crate::simulation::steady::network::Network;
 use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 
@@ -55,7 +55,7 @@ const WINDOWS: [Window; 2] = [
 /// The fewest acquisitions that any one client may get, as a multiple of its number in the fault-free run.
 const MIN_SHARE: f64 = 0.3;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumIter)]
 enum Lock {
     Mutex,
     /// A semaphore with fewer permits than callers.
@@ -66,7 +66,7 @@ enum Lock {
     ReadWrite,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumIter)]
 enum Fault {
     SlowMinority,
     FrozenMinority,
@@ -89,6 +89,13 @@ enum Fault {
 }
 
 impl Fault {
+    const fn needs_several_servers(self) -> bool {
+        matches!(
+            self,
+            Self::SlowMinority | Self::FrozenMinority | Self::DiskFullMinority | Self::Partition | Self::ServerOrder
+        )
+    }
+
     const fn is_overload(self) -> bool {
         matches!(self, Self::OverloadWithTimeouts | Self::OverloadWithCancellations)
     }
@@ -133,30 +140,27 @@ impl Counts {
 
 impl Scenario {
     /// This many consecutive seeds cover every combination of fault, lock and tracking.
-    pub const COMBINATIONS: u64 = 88;
+    pub fn combination_count() -> u64 {
+        Self::combinations().len() as u64
+    }
+
+    fn combinations() -> Vec<(Fault, Lock, bool)> {
+        let mut combinations = Vec::new();
+        for has_tracking in [true, false] {
+            for lock in Lock::iter() {
+                combinations.extend(Fault::iter().map(|fault| (fault, lock, has_tracking)));
+            }
+        }
+        combinations
+    }
 
     pub fn new(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
-        let combination = usize::try_from(seed % Self::COMBINATIONS).unwrap();
-        let any = *[1, 3].choose(&mut random).unwrap();
-        let (fault, servers) = [
-            (Fault::SlowMinority, 3),
-            (Fault::FrozenMinority, 3),
-            (Fault::DiskFullMinority, 3),
-            (Fault::ServerOrder, 3),
-            (Fault::OutOfMemory, any),
-            (Fault::DeniedWakeKeys, any),
-            (Fault::SlowTurn, any),
-            (Fault::OverloadWithTimeouts, any),
-            (Fault::OverloadWithCancellations, any),
-            (Fault::Partition, 3),
-            (Fault::DroppedConnections, any),
-        ][combination % 11];
+        let index = usize::try_from(seed % Self::combination_count()).unwrap();
+        let (fault, lock, has_tracking) = Self::combinations()[index];
+        let servers = if fault.needs_several_servers() { 3 } else { one_of(&mut random, &[1, 3]) };
         // Among exclusive waiters, a client that reaches fewer servers gets fewer turns. The guide states that limit.
-        let lock = match fault {
-            Fault::Partition => Lock::ReadWrite,
-            _ => [Lock::Mutex, Lock::FullSemaphore, Lock::LargeSemaphore, Lock::ReadWrite][combination % 4],
-        };
+        let lock = if fault == Fault::Partition { Lock::ReadWrite } else { lock };
         // Where many calls run at once, a long round trip keeps their number, and so the cost of a run, small.
         let is_crowded = lock == Lock::LargeSemaphore || fault.is_overload();
         let round_trip = if is_crowded { 40 * MS } else { log_uniform(&mut random, 2 * MS, 20 * MS) };
@@ -167,7 +171,6 @@ impl Scenario {
         };
         let victim = random.random_range(0..servers);
         let block = log_uniform(&mut random, 3 * MS, 20 * MS);
-        let has_tracking = combination < 44;
         Self { seed, fault, lock, has_tracking, servers, victim, clients, callers_per_client, round_trip, block }
     }
 
