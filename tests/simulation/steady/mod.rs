@@ -2,14 +2,15 @@
 //!
 //! The other scenarios check each call. This one checks what only shows over many calls, with three rules that compare
 //! the two runs of a seed: no client starves, throughput holds up, and the cost per acquisition stays bounded. In
-//! addition, the first client holds a lease on another lock, which must survive the fault.
+//! addition, no lock may have two holders, and the first client's lease on another lock must survive the fault.
 
 mod network;
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -17,7 +18,7 @@ use futures_util::future::{Either, select};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use redlock::engine::release::{Subject, release};
-use redlock::engine::request::{Request, Retry, Role, Target};
+use redlock::engine::request::{Held, Request, Retry, Role, Target};
 use redlock::engine::shared_lease::{Listener, SharedLease};
 use redlock::engine::{SessionContext, renew};
 use redlock::lease::{Lease, Reason, Ttl};
@@ -26,6 +27,7 @@ use strum::{EnumIter, IntoEnumIterator};
 use tokio::sync::oneshot;
 
 use crate::simulation::acquire::acquire;
+use crate::simulation::host::lock;
 use crate::simulation::plan::{log_uniform, one_of};
 use crate::simulation::steady::network::Network;
 use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
@@ -126,6 +128,8 @@ struct Counts {
     commands: u64,
     /// Whether the first client still had its lease at the end.
     has_lease: bool,
+    /// Whether a lock has had two holders since the start of the run.
+    had_two_holders: bool,
 }
 
 impl Counts {
@@ -135,6 +139,54 @@ impl Counts {
 
     fn cost(&self) -> f64 {
         self.commands as f64 / self.throughput()
+    }
+}
+
+impl Window {
+    /// Describes each rule that the runs without and with the fault violate.
+    fn compare(&self, normal: &Counts, faulty: &Counts) -> Vec<String> {
+        let by_client = faulty.acquisitions.iter().zip(&normal.acquisitions);
+        let share = by_client.map(|(&faulty, &normal)| faulty as f64 / normal as f64).fold(f64::INFINITY, f64::min);
+        let throughput = faulty.throughput() / normal.throughput();
+        let cost = faulty.cost() / normal.cost();
+
+        let mut violations = Vec::new();
+        if normal.had_two_holders || faulty.had_two_holders {
+            violations.push("a lock has had two holders".to_owned());
+        }
+        if !faulty.has_lease {
+            violations.push("the lease is lost".to_owned());
+        }
+        if share < MIN_SHARE || normal.acquisitions.contains(&0) {
+            violations.push(format!("share is {share:.2} times normal"));
+        }
+        if throughput < self.min_throughput {
+            violations.push(format!("throughput is {throughput:.2} times normal"));
+        }
+        if cost > self.max_cost {
+            violations.push(format!("cost is {cost:.2} times normal"));
+        }
+        violations
+    }
+}
+
+/// The check of mutual exclusion. The TTL outlasts the run, so a caller holds its lock throughout its block.
+#[derive(Default)]
+struct Holders {
+    /// Whether each holder is a reader, by lock or permit and then by lock value.
+    by_resource: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, bool>>,
+    had_two: bool,
+}
+
+impl Holders {
+    fn enter(&mut self, held: &Held, is_reader: bool) {
+        let holders = self.by_resource.entry(held.lock_state.resources[0].clone()).or_default();
+        self.had_two |= holders.values().any(|&other_is_reader| !(is_reader && other_is_reader));
+        holders.insert(held.lock_state.key.clone(), is_reader);
+    }
+
+    fn exit(&mut self, held: &Held) {
+        self.by_resource.get_mut(&held.lock_state.resources[0]).unwrap().remove(&held.lock_state.key);
     }
 }
 
@@ -178,23 +230,8 @@ impl Scenario {
     pub fn violations(self) -> Vec<String> {
         let mut violations = Vec::new();
         for ((window, normal), faulty) in WINDOWS.iter().zip(self.run(None)).zip(self.run(Some(self.fault))) {
-            if !faulty.has_lease {
-                violations.push(format!("the lease is lost {}: {self:?}", window.name));
-            }
-            let shares =
-                (0..self.clients).map(|client| faulty.acquisitions[client] as f64 / normal.acquisitions[client] as f64);
-            let share = shares.fold(f64::INFINITY, f64::min);
-            let throughput = faulty.throughput() / normal.throughput();
-            let cost = faulty.cost() / normal.cost();
-            for (violation, ratio, holds) in [
-                ("share", share, share >= MIN_SHARE && !normal.acquisitions.contains(&0)),
-                ("throughput", throughput, throughput >= window.min_throughput),
-                ("cost", cost, cost <= window.max_cost),
-            ] {
-                if !holds {
-                    violations
-                        .push(format!("{violation} is {ratio:.2} times normal {}: {self:?}, {faulty:?}", window.name));
-                }
+            for violation in window.compare(&normal, &faulty) {
+                violations.push(format!("{violation} (measured {}): {self:?}, {faulty:?}", window.name));
             }
         }
         violations
@@ -202,11 +239,18 @@ impl Scenario {
 
     fn run(self, fault: Option<Fault>) -> [Counts; 2] {
         let mut network = Network::new(self.seed, self.servers, self.round_trip / 2, self.has_tracking);
+        let holders = Arc::<Mutex<Holders>>::default();
         let mut clients = Vec::new();
         for index in 0..self.clients {
             let session = network.add_client(if fault == Some(Fault::ServerOrder) { index } else { 0 });
-            let client =
-                Arc::new(Client { scenario: self, fault, index, acquisitions: 0.into(), has_lease: false.into() });
+            let client = Arc::new(Client {
+                scenario: self,
+                fault,
+                index,
+                acquisitions: 0.into(),
+                has_lease: false.into(),
+                holders: Arc::clone(&holders),
+            });
             if index == 0 {
                 session.spawn(|context| Arc::clone(&client).hold_lease(context));
             }
@@ -218,7 +262,12 @@ impl Scenario {
                 network.run_until(end);
                 let acquisitions = clients.iter().map(|each| each.acquisitions.swap(0, Ordering::Relaxed)).collect();
                 let has_lease = clients[0].has_lease.load(Ordering::Relaxed);
-                Counts { acquisitions, commands: std::mem::take(&mut network.commands), has_lease }
+                Counts {
+                    acquisitions,
+                    commands: std::mem::take(&mut network.commands),
+                    has_lease,
+                    had_two_holders: lock(&holders).had_two,
+                }
             };
             count_until(window.time.start);
             count_until(window.time.end)
@@ -265,6 +314,8 @@ struct Client {
     index: usize,
     acquisitions: AtomicU64,
     has_lease: AtomicBool,
+    /// Shared by all clients.
+    holders: Arc<Mutex<Holders>>,
 }
 
 impl Listener for Client {
@@ -348,8 +399,10 @@ impl Client {
         let result = match select(call, context.handle().sleep(cancel_after)).await {
             Either::Left((Ok(held), _)) => {
                 self.acquisitions.fetch_add(1, Ordering::Relaxed);
+                lock(&self.holders).enter(&held, request.target.role() == Some(Role::Reader));
                 let least = Duration::from_nanos(hold_until.saturating_sub(now(context)));
                 context.handle().sleep(around(self.scenario.block, context).max(least)).await;
+                lock(&self.holders).exit(&held);
                 Ok(held)
             }
             Either::Left((failure, _)) => failure,
@@ -393,4 +446,32 @@ fn now(context: &SessionContext) -> Nanos {
 /// Returns a random duration with this mean.
 fn around(mean: Nanos, context: &SessionContext) -> Duration {
     Duration::from_nanos(context.handle().with_random(|random| random.random_range(0..=2 * mean)))
+}
+
+#[test]
+fn degraded_run_violates_the_rules() {
+    let normal = Counts { acquisitions: vec![50, 50], commands: 400, has_lease: true, had_two_holders: false };
+    let degraded = Counts { acquisitions: vec![9, 1], has_lease: false, ..normal };
+    for window in &WINDOWS {
+        assert!(window.compare(&normal, &normal).is_empty());
+        assert_eq!(
+            window.compare(&normal, &degraded),
+            [
+                "the lease is lost",
+                "share is 0.02 times normal",
+                "throughput is 0.10 times normal",
+                "cost is 10.00 times normal"
+            ]
+        );
+    }
+}
+
+#[cfg(feature = "mutants")]
+#[test]
+fn mutant_leads_to_two_holders() {
+    redlock::mutants::activate(Some(redlock::mutants::Mutant::UnlockWithoutCompare));
+    let mut violations = (0..Scenario::combination_count()).flat_map(|seed| Scenario::new(seed).violations());
+    let has_two_holders = violations.any(|violation| violation.contains("two holders"));
+    redlock::mutants::activate(None);
+    assert!(has_two_holders);
 }
