@@ -26,7 +26,7 @@ class Library(NamedTuple):
 
     name: str
     adapter: str
-    environment: str = ".venv"
+    environment: str = ".venvs/release"
 
 
 class Child:
