@@ -37,10 +37,13 @@ export PYTEST_XDIST_AUTO_NUM_WORKERS ?= 4
 # Don't restart workers: the replacement would rerun the test that killed the previous worker, and hang again.
 PARALLEL := --numprocesses=auto --dist=loadfile --max-worker-restart=0
 
-.PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
+.PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile .ci/platforms.mk)
 
 help: # list the most commonly used targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  %-6s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## /{printf "  %-8s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+help-all: ## list all targets
+	@awk -F ':[^#]*#+ ' '/^[a-z0-9-]+:.*# /{printf "  %-23s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 # ---- developer targets ----
 
@@ -99,7 +102,7 @@ fuzz: $(TOOLS)/bin/cargo-fuzz # fuzz server replies and endpoint settings for SE
 
 docs: docs-site docs-rust ## build the documentation site (target/site) and the Rust API docs (target/doc)
 
-docs-site: .venvs/docs/.installed # fails on any warning, such as a broken link
+docs-site: .venvs/docs/.installed # build the site; fails on any warning, such as a broken link
 	$(BIN)/python docs/scripts/figures.py
 	NO_MKDOCS_2_WARNING=1 .venvs/docs/bin/mkdocs build
 	! grep -rohE '(src|<link[^>]+href)="?(https?:)?//' target/site --include=*.html | grep -v canonical # no external assets
@@ -107,8 +110,8 @@ docs-site: .venvs/docs/.installed # fails on any warning, such as a broken link
 man: dev # generate the CLI man pages in target/man
 	$(BIN)/python docs/scripts/man.py target/man
 
-docs-rust:
-	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --document-private-items
+docs-rust: # build the Rust API docs; fails on any warning
+	RUSTDOCFLAGS='-D warnings' cargo doc --locked --quiet --no-deps --document-private-items
 
 clean: ## remove all build artifacts and virtual environments
 	rm -rf .venv .venvs target fuzz/target fuzz/corpus fuzz/artifacts python/redlock/*.so
@@ -119,13 +122,13 @@ check-untimed: dev # run the steps of `check` that can share the machine
 	@.ci/total 'test-slow test-matrix test-recipes test-oldest-redis-py test-dependents' \
 		'lint check-groups test-schedules test-mutants $(if $(OLDEST_RUST),check-oldest-rust)'
 
-lint-rust: | .venv/bin/python # PyO3 reads the Python version from this interpreter
+# PyO3 reads the Python version from the interpreter in .venv.
+lint-rust: docs-rust | .venv/bin/python # run rustdoc, rustfmt and Clippy
 	cargo fmt --check
 	cargo clippy --locked --all-targets --features model -- -D warnings
 	cargo clippy --locked --all-targets --features python -- -D warnings
-	RUSTDOCFLAGS='-D warnings' cargo doc --locked --no-deps --document-private-items --quiet
 
-lint-python: dev
+lint-python: dev # run ruff and the type checkers
 	$(BIN)/ruff check
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
@@ -175,28 +178,6 @@ check-oldest-rust: # check that all targets compile with the minimum Rust versio
 		env PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 nice -n 19 \
 		cargo check --locked --quiet --all-targets --features python,model --target-dir target/oldest-rust
 
-test-windows: .venv/.build .venv/.test # test the Windows wheel under Wine; needs micromamba, and runs apt-get install
-	.ci/windows
-
-test-musl: $(TESTABLE) # test the engine on Linux with musl; runs apt-get install
-	.ci/musl
-
-# Cross builds link with zig and use Rust standard libraries from conda-forge, so the next two targets need micromamba.
-CROSS := PATH="$(CURDIR)/.venvs/cross/rust/bin:$(CURDIR)/.venvs/cross/bin:$$PATH" CARGO_TARGET_DIR=target/cross
-
-test-arm64: .venvs/cross/rust .venv/.test # test the Linux arm64 wheel under Debian's QEMU
-	rm -rf target/arm64
-	$(CROSS) maturin build --locked --quiet --zig --target aarch64-unknown-linux-gnu --compatibility manylinux_2_28 --out target/arm64
-	.ci/arm64
-
-lint-macos: .venvs/cross/rust # lint for macOS and cross-build a wheel, without running it
-	$(CROSS) cargo-zigbuild clippy --locked --quiet --target aarch64-apple-darwin --all-targets --features python -- -D warnings
-	$(CROSS) maturin build --locked --quiet --zig --target aarch64-apple-darwin --out target/macos
-
-.venvs/cross/rust: .venvs/cross/.installed
-	micromamba create --quiet --yes --prefix $(CURDIR)/$@ --channel conda-forge --no-deps rust=1.94.0 \
-		rust-std-{x86_64-unknown-linux-gnu,aarch64-unknown-linux-gnu,aarch64-apple-darwin}=1.94.0
-
 SIM := $(RUST_TESTS) --test simulation
 SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
@@ -220,7 +201,7 @@ chaos: $(TESTABLE) # inject faults (SECONDS=120, SEED=n), failovers (FAILOVERS=5
 	PYTHONPATH=tests $(BIN)/python -m chaos.failover $(if $(FAILOVERS),--failovers $(FAILOVERS))
 	PYTHONPATH=tests $(BIN)/python -m chaos.cluster $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
-test-python: $(TESTABLE) .venv/.bytecode
+test-python: $(TESTABLE) .venv/.bytecode # run the fast Python tests
 	$(BIN)/python -m pytest $(PARALLEL) -m 'not (slow or timing or check)'
 
 test-slow: $(TESTABLE) # run the slow tests, including the variants for other event loops and servers
@@ -255,12 +236,7 @@ test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the te
 		tests/managers/test_{clients,close,max_connections,memory_servers}.py \
 		tests/security/test_{credentials,expiring_credentials,secrets,tls}.py
 
-test-free-threaded: .venv/.build .venvs/redlock-py/.installed # run the Python tests without the GIL; needs python3.14t
-	rm -rf target/free-threaded
-	$(UV) venv --quiet --clear --python 3.14t .venvs/free-threaded
-	$(BIN)/maturin build --locked --quiet --interpreter .venvs/free-threaded/bin/python --out target/free-threaded
-	$(INSTALL) --python .venvs/free-threaded --group test-core target/free-threaded/*.whl
-	PYTHON_GIL=0 .venvs/free-threaded/bin/python -m pytest $(PARALLEL) -m 'not check'
+include .ci/platforms.mk
 
 # ---- environments and builds; stamp files such as `.installed` prevent needless rebuilds ----
 

@@ -99,7 +99,7 @@ def test_release_versions_must_match(tag, version, section, status, tmp_path):
     [("exit 127", "Install Rust"), ("echo cargo 1.9.0", "Install Rust"), ("echo cargo 1.200.0", "Install Python")],
 )
 def test_make_names_missing_prerequisite(cargo, advice, tmp_path):
-    for name in ("Makefile", "Cargo.toml", "Cargo.lock", "pyproject.toml", "src", "python"):
+    for name in ("Makefile", ".ci", "Cargo.toml", "Cargo.lock", "pyproject.toml", "src", "python"):
         (tmp_path / name).symlink_to(CI.parent / name)
     (tmp_path / "cargo").write_text(f"#!/bin/sh\n{cargo}\n")
     (tmp_path / "cargo").chmod(0o755)
