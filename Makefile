@@ -54,10 +54,10 @@ demo-picture: release # regenerate docs/img/demo.svg from a real run
 	$(RELEASE)/python docs/scripts/demo.py
 
 test: $(TESTABLE) ## run the Rust tests, a short simulation, and the Python tests against real servers
-	@.ci/total test-python test-rust
+	@.ci/total 'test-python | test-rust'
 
-check: ## run slow and timing tests, linters and type checks; test docs, recipes, mutants, other Pythons, dependents
-	@.ci/total 'check-untimed test-timing'
+check: dev ## run linters, type checks, and slow and timing tests; test docs, recipes, mutants, other Pythons, dependents
+	@.ci/total '$(LINT_STEPS)' '$(PYTHON_STEPS) | $(RUST_STEPS)' '$(TIMING_STEPS)'
 
 coverage: .venv/.build .venvs/coverage/.installed .venvs/redlock-py/.installed # report line coverage in target/coverage
 	.ci/coverage $(PARALLEL) -m 'not (timing or check)'
@@ -118,9 +118,12 @@ clean: ## remove all build artifacts and virtual environments
 
 # ---- individual steps of `test` and `check` ----
 
-check-untimed: dev # run the steps of `check` that can share the machine
-	@.ci/total 'test-slow test-matrix test-recipes test-oldest-redis-py test-dependents' \
-		'lint check-groups test-schedules test-mutants $(if $(OLDEST_RUST),check-oldest-rust)'
+LINT_STEPS := lint-python lint-words lint-actions check-groups | lint-rust
+PYTHON_STEPS := test-slow release test-matrix test-recipes test-oldest-redis-py test-dependents
+RUST_STEPS := test-schedules test-replies test-model test-simulation test-mutants test-script-model \
+	$(if $(OLDEST_RUST),check-oldest-rust)
+# These need an idle machine.
+TIMING_STEPS := test-timing test-timing-matrix test-timing-dependents
 
 # PyO3 reads the Python version from the interpreter in .venv.
 lint-rust: docs-rust | .venv/bin/python # run rustdoc, rustfmt and Clippy
@@ -155,14 +158,27 @@ SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev \
 mutants: | .venv/bin/python
 	$(BIN)/python tests/simulation/mutate.py
 
-test-rust: | rust # tests/replies and the tests skipped here run in `test-mutants`, with optimizations
+test-rust: | rust # run the unit tests, the reply dialogs and a short simulation
 	SEEDS=100 STEADY_SEEDS=2 $(SHORT_TESTS) --lib --test simulation -- --skip broken_assumptions --skip replays --skip large_runs
+	$(SHORT_TESTS) --test replies_prop -- replies::
 
 test-schedules: # test many thread interleavings
 	$(SHORT_TESTS) --lib --features schedules schedules
 
-test-mutants: mutants .venv/.test # run the long simulation, tests/replies and the model checks; none depends on wall-clock time
-	nice -n 19 $(RUST_TESTS) --test '*'
+# The next four steps run in virtual time, so they yield the CPU to the tests on real servers.
+test-replies: mutants # feed the engine random replies, and run the reply dialogs
+	nice -n 19 $(RUST_TESTS) --test replies_prop
+
+test-model: mutants # model-check the fencing protocol with small bounds
+	nice -n 19 $(RUST_TESTS) --test model
+
+test-simulation: mutants # run the long simulation
+	nice -n 19 $(SIM) -- --skip mutant
+
+test-mutants: mutants # check that the simulation catches every mutant, or only BUG=name
+	nice -n 19 $(SIM) mutant
+
+test-script-model: mutants .venv/.test # compare the simulation's queue script with the real one
 	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(SIM) -- --ignored real_script
 
 check-groups: | $(UV) # check that the dependencies of `demo` and `test` have wheels for every Python and platform
@@ -182,8 +198,8 @@ SIM := $(RUST_TESTS) --test simulation
 SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
-sim: mutants # simulate thousands of scenarios; SEED=n replays one (BUG=NoDrift, BROKEN=DataLoss)
-	$(SIM) $(if $(SEED),invariants_hold) -- --nocapture
+sim: mutants # simulate 2,000 small seeds, or SEEDS=n; SEED=n replays one (BUG=NoDrift, BROKEN=DataLoss)
+	$(SIM) invariants_hold -- --nocapture
 
 soak: mutants ## simulate new seeds for SECONDS=n (default: 600) or SEEDS=n; FIRST_SEED=n reproduces a run
 	env FIRST_SEED=$(or $(FIRST_SEED),$$(date +%s%N)) $(if $(SEEDS),SEEDS=$(SEEDS),SECONDS=$(or $(SECONDS),600)) \
@@ -209,7 +225,11 @@ test-slow: $(TESTABLE) # run the slow tests, including the variants for other ev
 
 test-timing: $(TESTABLE) release # run the tests that depend on real durations; needs an idle machine
 	$(RELEASE)/python -m pytest $(PARALLEL) -m timing
+
+test-timing-matrix: $(TESTABLE) $(WHEEL) # run timing tests on other Python versions
 	.ci/matrix timing $(PARALLEL)
+
+test-timing-dependents: $(TESTABLE) $(WHEEL) # run the timing tests of packages that depend on redlock-py
 	$(BIN)/python -m pytest -m timing tests/dependents/dependents.py
 
 test-recipes: $(TESTABLE) docs-site release # test the docs examples and wheel contents, and run the largest tests

@@ -42,7 +42,7 @@ jobs:
       matrix:
         include:
           - {runner: ubuntu-24.04, python: "3.10", targets: demo test}
-          - {runner: macos-15, python: "3.14", targets: demo test test-slow test-timing}
+          - {runner: macos-15, python: "3.14", targets: demo test test-slow test-timing test-timing-matrix test-timing-dependents}
           - {runner: ubuntu-24.04, python: "3.14t", targets: test-free-threaded}
     steps:
       - uses: actions/checkout@de0fac2e4500dabe0009e67214ff5f5447ce83dd # v6.0.2

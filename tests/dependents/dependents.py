@@ -1,7 +1,7 @@
 """Run third-party packages that depend on redlock-py against our wheel, using their own tests or a typical use case.
 
-pytest does not collect this file by default: `make test-dependents` and `make test-timing` run it. Requires the wheel
-and access to PyPI.
+pytest does not collect this file by default: `make test-dependents` and `make test-timing-dependents` run it.
+Requires the wheel and access to PyPI.
 """
 
 from __future__ import annotations

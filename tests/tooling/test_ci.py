@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -33,14 +34,31 @@ good bad flaky flaky[0]: ; "{sys.executable}" -m pytest -p pytest_rerunfailures 
 rust: ; @echo 'test result: ok. 5 passed; 0 failed; 2 ignored; 0 measured; 7 filtered out; finished in 0.01s'
 lint: ; false
 nothing: ; true
-nested: ; "{CI}/total" rust lint
+nested: ; "{CI}/total" 'rust | lint'
 """
+
+
+def run_total(folder, *stages):
+    (folder / "test_it.py").write_text(SUITE)
+    (folder / "Makefile").write_text(MAKEFILE)
+    env = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    return subprocess.run([CI / "total", *stages], env=env, cwd=folder, capture_output=True, text=True, check=False)
+
+
+def test_summary_lists_each_step(tmp_path):
+    summary = run_total(tmp_path, "nested").stdout.partition("Steps:")[2]
+    assert re.findall(r"(\w+) +(\w+) +\d+ s +(.+)", summary) == [
+        ("rust", "ok", "make rust"),
+        ("lint", "FAILED", "make lint"),
+        ("nested", "FAILED", "make nested"),
+    ]
 
 
 @pytest.mark.parametrize(
     "targets, status, total",
     [
-        (["good", "rust"], 0, "6 passed, 2 skipped"),
+        (["good | rust"], 0, "6 passed, 2 skipped"),
+        (["lint", "rust"], 1, "5 passed, 2 skipped, 1 error"),
         (["bad good"], 1, "1 failed, 1 passed, 1 rerun"),
         (["flaky[0]"], 0, "1 passed, 1 rerun"),
         (["flaky"], 1, "4 passed, 4 rerun, 1 error"),
@@ -49,10 +67,7 @@ nested: ; "{CI}/total" rust lint
     ],
 )
 def test_last_line_totals_all_suites(targets, status, total, tmp_path):
-    (tmp_path / "test_it.py").write_text(SUITE)
-    (tmp_path / "Makefile").write_text(MAKEFILE)
-    env = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    done = subprocess.run([CI / "total", *targets], env=env, cwd=tmp_path, capture_output=True, text=True, check=False)
+    done = run_total(tmp_path, *targets)
     assert (done.returncode, done.stdout.splitlines()[-1].strip("= ").partition(" in ")[0]) == (status, total)
 
 
