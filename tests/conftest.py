@@ -64,15 +64,31 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the variants of a test for other event loops and other kinds of server as ``slow``.
 
-    For `.ci/run`, rerun a failed ``timing`` test, unless it hung.
+    Drop redundant variants. For `.ci/run`, rerun a failed ``timing`` test, unless it hung.
     """
+    items[:] = [item for item in items if not _is_redundant(item)]
     for item in items:
         if item.get_closest_marker("timing") and os.environ.get("REPEAT_TIMING"):
             item.add_marker(pytest.mark.flaky(reruns=1, reruns_delay=2, rerun_except="from pytest-timeout"))
-        params = item.callspec.params if hasattr(item, "callspec") else {}
-        is_other_kind = item.get_closest_marker("all_server_kinds") and params["kind"] is not next(iter(binaries()))
-        if is_other_kind or "uvloop" in item.name or "rloop" in item.name:
+        if _uses_other_server(item) or _uses_other_loop(item):
             item.add_marker("slow")
+
+
+def _is_redundant(item: pytest.Item) -> bool:
+    """Whether a variant combines another event loop with another server or with ``timed``. Each also runs alone."""
+    return _uses_other_loop(item) and (_uses_other_server(item) or _parameter(item, "timed") is True)
+
+
+def _uses_other_loop(item: pytest.Item) -> bool:
+    return "uvloop" in item.name or "rloop" in item.name
+
+
+def _uses_other_server(item: pytest.Item) -> bool:
+    return bool(item.get_closest_marker("all_server_kinds")) and _parameter(item, "kind") is not next(iter(binaries()))
+
+
+def _parameter(item: pytest.Item, name: str) -> object:
+    return item.callspec.params.get(name) if hasattr(item, "callspec") else None
 
 
 def pytest_collection_finish() -> None:

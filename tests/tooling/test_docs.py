@@ -128,12 +128,11 @@ def public_names(module):
 
 
 @pytest.fixture(scope="module")
-def reference(tmp_path_factory):
+def reference():
     """The articles of all pages of the reference, as HTML."""
-    mkdocs, site = ROOT / ".venvs" / "docs" / "bin" / "mkdocs", tmp_path_factory.mktemp("site")
-    if not mkdocs.exists():
-        pytest.skip("`make docs-site` creates the environment that builds the site")
-    subprocess.run([mkdocs, "build", "--quiet", "--site-dir", site], cwd=ROOT, check=True)
+    site = ROOT / "target" / "site"
+    if not site.exists():
+        pytest.skip("`make docs-site` builds the site")
     return "".join(page.read_text().partition("<article")[2] for page in (site / "reference").glob("*.html"))
 
 
