@@ -364,8 +364,9 @@ def test_lease_survives_seed_failover_without_prior_redirect(kind):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("block", [0, 0.3])
+@pytest.mark.parametrize("block", [pytest.param(0, marks=pytest.mark.timing), 0.3])
 def test_lost_name_is_detected_while_other_shard_is_down(kind, block):
+    """After a short block, the replies show the loss only if no resent release is unanswered at the deadline."""
     cluster = Cluster(kind)
     try:
         names = [cluster.key_at(node) for node in cluster.nodes[:2]]
