@@ -149,6 +149,7 @@ lint-words: .venv/.check # check spelling
 
 # These tests run in a copy of the package with mutants the simulation must catch. See tests/simulation/mutants.diff.
 RUST_TESTS := cargo test --locked --quiet --features mutants,model --manifest-path target/mutants/Cargo.toml --target-dir target
+LONG_TESTS := $(RUST_TESTS) --profile soak
 
 # Short tests take longer to optimize than to run. The dev profile also reuses the dependencies built for .venv.
 # Line tables and incremental state would add half to the build time. A panic still reports its own file and line.
@@ -167,19 +168,19 @@ test-schedules: # test many thread interleavings
 
 # The next four steps run in virtual time, so they yield the CPU to the tests on real servers.
 test-replies: mutants # feed the engine random replies, and run the reply dialogs
-	nice -n 19 $(RUST_TESTS) --test replies_prop
+	nice -n 19 $(LONG_TESTS) --test replies_prop
 
 test-model: mutants # model-check the fencing protocol with small bounds
-	nice -n 19 $(RUST_TESTS) --test model
+	nice -n 19 $(LONG_TESTS) --test model
 
 test-simulation: mutants # run the long simulation
-	nice -n 19 $(SIM) -- --skip mutant
+	nice -n 19 $(LONG_TESTS) --test simulation -- --skip mutant
 
 test-mutants: mutants # check that the simulation catches every mutant, or only BUG=name
-	nice -n 19 $(SIM) mutant
+	nice -n 19 $(LONG_TESTS) --test simulation mutant -- $(if $(BUG),--nocapture)
 
 test-script-model: mutants .venv/.test # compare the simulation's queue script with the real one
-	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(SIM) -- --ignored real_script
+	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(LONG_TESTS) --test simulation -- --ignored real_script
 
 check-groups: | $(UV) # check that the dependencies of `demo` and `test` have wheels for every Python and platform
 	for python in 3.{10..15}; do for platform in {x86_64,aarch64}-{manylinux_2_28,apple-darwin}; do \
@@ -194,22 +195,20 @@ check-oldest-rust: # check that all targets compile with the minimum Rust versio
 		env PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 nice -n 19 \
 		cargo check --locked --quiet --all-targets --features python,model --target-dir target/oldest-rust
 
-SIM := $(RUST_TESTS) --test simulation
-SOAK := $(RUST_TESTS) --profile soak
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
 sim: mutants # simulate 2,000 small seeds, or SEEDS=n; SEED=n replays one (BUG=NoDrift, BROKEN=DataLoss)
-	$(SIM) invariants_hold -- --nocapture
+	$(RUST_TESTS) --test simulation invariants_hold -- --nocapture
 
 soak: mutants ## simulate new seeds for SECONDS=n (default: 600) or SEEDS=n; FIRST_SEED=n reproduces a run
 	env FIRST_SEED=$(or $(FIRST_SEED),$$(date +%s%N)) $(if $(SEEDS),SEEDS=$(SEEDS),SECONDS=$(or $(SECONDS),600)) \
-		$(SOAK) --test simulation invariants_hold -- --nocapture
+		$(LONG_TESTS) --test simulation invariants_hold -- --nocapture
 
 model: mutants # model-check the fencing protocol with large bounds; takes minutes and at most 8 GiB of memory
-	LARGE=1 $(SOAK) --test model -- --nocapture --test-threads=1
+	LARGE=1 $(LONG_TESTS) --test model -- --nocapture --test-threads=1
 
 sim-docs: mutants # regenerate the tables in docs/internals/simulation.md
-	WRITE_DOCS=1 MUTANT_SEEDS=5000 BROKEN_SEEDS=500 $(SIM) -- --nocapture --test-threads=1 broken every
+	WRITE_DOCS=1 MUTANT_SEEDS=5000 BROKEN_SEEDS=500 $(LONG_TESTS) --test simulation -- --nocapture --test-threads=1 broken every
 
 chaos: $(TESTABLE) # inject faults (SECONDS=120, SEED=n), failovers (FAILOVERS=50) and cluster changes (needs redis-cli)
 	PYTHONPATH=tests $(BIN)/python -m chaos.random_faults --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
