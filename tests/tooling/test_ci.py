@@ -33,7 +33,7 @@ MAKEFILE = f"""
 good bad flaky flaky[0]: ; "{sys.executable}" -m pytest -p pytest_rerunfailures --reruns=1 'test_it.py::test_$@'
 rust: ; @echo 'test result: ok. 5 passed; 0 failed; 2 ignored; 0 measured; 7 filtered out; finished in 0.01s'
 lint: ; false
-nothing: ; true
+test-nothing build: ; true
 nested: ; "{CI}/total" 'rust | lint'
 """
 
@@ -63,7 +63,8 @@ def test_summary_lists_each_step(tmp_path):
         (["flaky[0]"], 0, "1 passed, 1 rerun"),
         (["flaky"], 1, "4 passed, 4 rerun, 1 error"),
         (["nested rust"], 1, "10 passed, 4 skipped, 1 error"),
-        (["nothing"], 1, "1 error"),
+        (["test-nothing"], 1, "1 error"),
+        (["build"], 0, "no tests ran"),
     ],
 )
 def test_last_line_totals_all_suites(targets, status, total, tmp_path):
