@@ -177,7 +177,7 @@ test-simulation: mutants # run the long simulation
 	nice -n 19 $(LONG_TESTS) --test simulation -- --skip mutant
 
 test-mutants: mutants # check that the simulation catches every mutant, or only BUG=name
-	nice -n 19 $(LONG_TESTS) --test simulation mutant -- $(if $(BUG),--nocapture)
+	nice -n 19 $(LONG_TESTS) --test simulation mutant
 
 test-script-model: mutants .venv/.test # compare the simulation's queue script with the real one
 	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(LONG_TESTS) --test simulation -- --ignored real_script
@@ -197,7 +197,7 @@ check-oldest-rust: # check that all targets compile with the minimum Rust versio
 
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
-sim: mutants # simulate 2,000 small seeds, or SEEDS=n; SEED=n replays one (BUG=NoDrift, BROKEN=DataLoss)
+sim: mutants # simulate 2,000 small seeds, or SEEDS=n; SEED=n replays one; also takes BUG=NoDrift or BROKEN=DataLoss
 	$(RUST_TESTS) --test simulation invariants_hold -- --nocapture
 
 soak: mutants ## simulate new seeds for SECONDS=n (default: 600) or SEEDS=n; FIRST_SEED=n reproduces a run

@@ -40,7 +40,7 @@ const ASSUMPTIONS: [(Option<ViolatedAssumption>, &str); 7] = [
     (Some(ViolatedAssumption::PauseAfterCheck), "A holder is paused between checking its validity and acting"),
 ];
 
-fn assumption_from_environment() -> Option<ViolatedAssumption> {
+pub fn assumption_from_environment() -> Option<ViolatedAssumption> {
     let assumptions: Vec<_> = ASSUMPTIONS.iter().filter_map(|(violated_assumption, _)| *violated_assumption).collect();
     choice_from_environment("BROKEN", &assumptions)
 }
@@ -53,7 +53,7 @@ fn choice_from_environment<T: Copy + Debug>(variable: &str, choices: &[T]) -> Op
 }
 
 #[cfg(not(feature = "mutants"))]
-fn mutant_from_environment() -> Option<Mutant> {
+pub fn mutant_from_environment() -> Option<Mutant> {
     choice_from_environment("BUG", &[])
 }
 
@@ -101,7 +101,7 @@ mod mutants {
     pub fn mutants(seeds: Seeds) -> Vec<Row> {
         let run_mutant = |&mutant: &Mutant| {
             let run = runner::run(seeds, Some(mutant), None);
-            println!("{mutant:?}: {run}, first SEED={:?}", run.failures.keys().next());
+            println!("{mutant:?}: {}", run.explain());
             Row { mutant, run }
         };
         let only = mutant_from_environment();
