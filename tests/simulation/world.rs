@@ -398,11 +398,12 @@ impl World {
         what.hash(&mut self.hasher);
     }
 
-    /// Records that a check failed.
+    /// Records that a check failed, unless the run already has a violation of this kind.
     pub fn violation(&mut self, violation: Violation, what: &str) {
-        self.log(|| format!("VIOLATION {violation:?}: {what}"));
-        let now = self.now();
-        self.violations.entry(violation).or_insert_with(|| format!("at {:.3} ms: {what}", now as f64 / 1e6));
+        if !self.violations.contains_key(&violation) {
+            self.log(|| format!("VIOLATION {violation:?}: {what}"));
+            self.violations.insert(violation, format!("at {:.3} ms: {what}", self.now() as f64 / 1e6));
+        }
     }
 
     /// Runs all events until none is left.
