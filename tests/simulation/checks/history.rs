@@ -395,7 +395,8 @@ impl World {
     fn record_round(&mut self, op: usize, lock_state: &LockState) {
         let now = self.now();
         self.log(|| format!("op {op} attempts with {}", lock_state.key.escape_ascii()));
-        self.history.rounds.insert(lock_state.key.clone(), Round { op, began: now, ..Round::default() });
+        let earlier = self.history.rounds.insert(lock_state.key.clone(), Round { op, began: now, ..Round::default() });
+        assert!(earlier.is_none(), "op {op} reuses a lock value");
         self.check_waiter(op);
         if let Some(previous) = self.history.ops[op].keys.last() {
             self.record_failed_round(previous.clone());
@@ -405,6 +406,8 @@ impl World {
         call.last_active_at = now;
         call.keys.push(lock_state.key.clone());
         if self.plan.is_semaphore {
+            let is_permit = matches!(&lock_state.resources[..], [permit] if call.wanted.contains(permit));
+            assert!(is_permit, "op {op} must attempt exactly one of its semaphore's permits");
             call.resources.clone_from(&lock_state.resources);
         }
     }

@@ -298,7 +298,7 @@ impl World {
         self.stats.extensions += 1;
         self.hash_result(&(op, extended.validity_ms));
         self.log(|| format!("op {op}: EXTENDED for {} ms", extended.validity_ms));
-        self.check_not_revived(extension);
+        self.check_had_quorum(extension);
         self.check_validity(op, extended.validity_ms, extended.expires_at);
         self.safety.remove_holder(&extension.lock_state.key);
         self.add_holder(op, lease);
@@ -358,7 +358,7 @@ impl World {
                     self.check_no_loss_missed(extension);
                 }
             }
-            ExtensionResult::Lease(Ok(())) => self.check_not_revived(extension),
+            ExtensionResult::Lease(Ok(())) => self.check_had_quorum(extension),
             ExtensionResult::Lease(Err(Reason::Unavailable)) => self.check_no_loss_missed(extension),
             ExtensionResult::Lease(Err(_)) => {}
         }

@@ -1,7 +1,8 @@
 //! The safety checks: mutual exclusion, quorum, fencing tokens and validity. Start reading here.
 //!
 //! A caller is a [`Holder`] from the moment that an acquisition or an extension succeeds, until it begins to release
-//! the lock or its lease runs out by its own clock.
+//! the lock, is notified of a loss, or its lease runs out by its own clock. Each permit of a semaphore counts as a lock.
+//! `record_round` asserts that the engine neither invents a permit nor reuses a lock value.
 //!
 //! # What these checks trust
 //!
@@ -16,9 +17,10 @@
 //! - A lock that an operator deleted (`Fault::Delete`) after its round began. Its caller does not count as a holder, for
 //!   `TwoHolders` as well as `NoQuorum`, and its token may be out of order.
 //! - `NoQuorum` and `Revived`, in the runs that violate an assumption on purpose.
-//! - `check_not_revived`, for a renewed lease, whose concurrent renewal may backfill masters. `NoQuorum` still applies.
+//! - `check_had_quorum`, for a renewed lease, whose concurrent renewal may backfill masters. `NoQuorum` still applies.
+//! - `check_expiry_is_final`, for a late `extend()` of a plain lock. If that succeeds, its caller is a new holder.
 //!
-//! Nothing else is exempt, and no tolerance from `bounds.rs` applies.
+//! Nothing else is exempt. The only tolerance is [`CLOCK_READS_PER_TURN`], for `ValidityOverstated`.
 //!
 //! # When they run
 //!
@@ -210,7 +212,7 @@ impl World {
     }
 
     /// Checks that a quorum had a lock before it was extended. A `SET` that was still in flight counts too.
-    pub fn check_not_revived(&mut self, extension: &ExtensionRecord) {
+    pub fn check_had_quorum(&mut self, extension: &ExtensionRecord) {
         let ExtensionRecord { op, held_at_start, .. } = *extension;
         let arrived = self.count_grants(op, &extension.lock_state.key) - extension.grants_at_start;
         if held_at_start + arrived < self.quorum() && !self.is_renewed(op) && self.plan.assumptions_hold() {

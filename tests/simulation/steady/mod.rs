@@ -171,6 +171,8 @@ impl Window {
 }
 
 /// The check of mutual exclusion. The TTL outlasts the run, so a caller holds its lock throughout its block.
+///
+/// Exempt are the first client's lease, which has no rival, and canceled calls, which run no block.
 #[derive(Default)]
 struct Holders {
     /// Whether each holder is a reader, by lock or permit and then by lock value.
@@ -179,8 +181,11 @@ struct Holders {
 }
 
 impl Holders {
-    fn enter(&mut self, held: &Held, is_reader: bool) {
-        let holders = self.by_resource.entry(held.lock_state.resources[0].clone()).or_default();
+    fn enter(&mut self, target: &Target, held: &Held) {
+        let resource = &held.lock_state.resources[0];
+        assert!(target.names().contains(resource), "{} was not requested", resource.escape_ascii());
+        let is_reader = target.role() == Some(Role::Reader);
+        let holders = self.by_resource.entry(resource.clone()).or_default();
         self.had_two |= holders.values().any(|&other_is_reader| !(is_reader && other_is_reader));
         holders.insert(held.lock_state.key.clone(), is_reader);
     }
@@ -399,7 +404,7 @@ impl Client {
         let result = match select(call, context.handle().sleep(cancel_after)).await {
             Either::Left((Ok(held), _)) => {
                 self.acquisitions.fetch_add(1, Ordering::Relaxed);
-                lock(&self.holders).enter(&held, request.target.role() == Some(Role::Reader));
+                lock(&self.holders).enter(&request.target, &held);
                 let least = Duration::from_nanos(hold_until.saturating_sub(now(context)));
                 context.handle().sleep(around(self.scenario.block, context).max(least)).await;
                 lock(&self.holders).exit(&held);
