@@ -27,7 +27,7 @@ pub enum Scenario {
     ClientCrashes,
     /// The clients' machines are suspended, for half a TTL or for several.
     Suspends,
-    /// Each lock is released by another client, which knows only the lock value. A minority of masters keeps restarting.
+    /// Each lock is released by another client, which knows only its value. A minority of masters keeps restarting.
     ReleaseByOthers,
     /// Opening a connection takes longer than a round, and callers have enough attempts to overcome that.
     HighLatency,

@@ -16,6 +16,9 @@ use crate::simulation::world::World;
 /// An attempt outside the queue runs one round, and up to three more to settle a split vote.
 pub const MAX_ROUNDS_PER_ATTEMPT: u64 = 4;
 
+/// The engine and the masters round durations to milliseconds.
+pub const ROUNDING: Nanos = MS;
+
 /// Converts a true duration to the most that any client's clock can measure for it, or the reverse.
 pub const fn with_clock_drift(duration: Nanos) -> Nanos {
     duration / 100 * 101

@@ -17,6 +17,11 @@ use crate::simulation::world::{Event, World};
 /// How many times a held lock is sampled within the time for a repair. It may be missing in that many samples in a row.
 const BACKFILL_SAMPLES: usize = 4;
 
+/// Leaks are sampled once an outage of this length is over. Most random faults are shorter.
+const TYPICAL_OUTAGE: Nanos = SECOND;
+/// Additional samples for [`Scenario::ReleaseByOthers`], whose masters are down for up to five seconds.
+const LONG_OUTAGES: [Nanos; 2] = [3 * SECOND, 5 * SECOND];
+
 /// Rollbacks, and the order of commands.
 impl World {
     /// Checks that each `SET` of a failed round is followed by its release on the same connection.
@@ -213,7 +218,7 @@ impl World {
             self.plan.faults.iter().any(|(at, fault)| *at <= self.now() && matches!(fault, Fault::FlushScripts { .. }));
         let delay = if was_flushed { self.time_to_resend() } else { self.plan.time_to_deliver() };
         self.schedule_in(delay, Event::CheckKeyGone { key: key.to_vec() });
-        self.schedule_resend_check(key, SECOND);
+        self.schedule_resend_check(key, TYPICAL_OUTAGE);
     }
 
     pub fn schedule_leak_checks_after_release(&mut self, key: &[u8], replies: &[ReleaseReply]) {
@@ -223,11 +228,12 @@ impl World {
         self.schedule_in(delay, Event::CheckKeyGone { key: key.to_vec() });
         // The key must not come back either.
         self.schedule_in(delay + self.plan.ttl_ms * MS / 2, Event::CheckKeyGone { key: key.to_vec() });
-        self.schedule_resend_check(key, SECOND);
+        self.schedule_resend_check(key, TYPICAL_OUTAGE);
         // If another client released the lock, its holder still backfills the masters that recover later.
         if self.plan.scenario == Scenario::ReleaseByOthers {
-            self.schedule_resend_check(key, 3 * SECOND);
-            self.schedule_resend_check(key, 5 * SECOND);
+            for outage in LONG_OUTAGES {
+                self.schedule_resend_check(key, outage);
+            }
         }
     }
 

@@ -14,6 +14,7 @@ use redlock::engine::shared_lease::SharedLease;
 use redlock::lock_state::LockState;
 use redlock::wire::shared::MARKER;
 
+use crate::simulation::checks::bounds::ROUNDING;
 use crate::simulation::checks::leases::LeaseRecord;
 use crate::simulation::checks::queue::Refreshes;
 use crate::simulation::faults::Fault;
@@ -554,7 +555,7 @@ impl World {
     /// Records that a master stores a lock value with this TTL.
     fn record_stored(&mut self, master: usize, resource: &[u8], key: &[u8], ttl_ms: u64) {
         // The slowest clock loses just over 0.5%, and a master rounds to milliseconds twice.
-        let expires_by = self.now() + ttl_ms * MS / 1000 * 1006 + 2 * MS;
+        let expires_by = self.now() + ttl_ms * MS / 1000 * 1006 + 2 * ROUNDING;
         let lock_id = LockId::new(resource, key);
         self.history.expires_by.insert((master, lock_id.clone()), expires_by);
         self.record_occupied(master, resource, key, expires_by);

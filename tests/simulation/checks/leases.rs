@@ -11,6 +11,7 @@ use redlock::lock_state::LockState;
 use redlock::wire::script::Extension;
 
 use crate::simulation::checks::Violation;
+use crate::simulation::checks::bounds::ROUNDING;
 use crate::simulation::checks::history::{Op, Start};
 use crate::simulation::client::holder::ExtensionResult;
 use crate::simulation::faults::MAX_WAIT;
@@ -145,7 +146,7 @@ impl World {
                 &format!("op {op}: no quorum had the lock, but no loss was reported"),
             );
         }
-        if took > SECOND.max(self.plan.socket_timeout + MS) {
+        if took > SECOND.max(self.plan.socket_timeout + ROUNDING) {
             self.violation(Violation::SlowRelease, &format!("op {op}: its release took {} ms", took / MS));
         }
     }
@@ -209,7 +210,7 @@ impl World {
         let record = &self.history.leases[&op];
         let due = self.true_time(record.client, record.expires_at()).max(self.clients[record.client].paused_at);
         let late = self.now().saturating_sub(due);
-        if late > MAX_WAIT + MS {
+        if late > MAX_WAIT + ROUNDING {
             self.violation(Violation::ExpiryUnnoticed, &format!("op {op} had expired {} ms before", late / MS));
         }
     }
@@ -398,8 +399,8 @@ impl World {
     /// Records that the lease of `op` keeps other clients out for `min_hold_ms` from now.
     pub fn record_min_hold(&mut self, op: usize, min_hold_ms: u64) {
         self.history.ops[op].min_hold_ms = min_hold_ms;
-        // The client's and the masters' clocks may each be fast, and each side rounds to milliseconds.
-        let shortest = (min_hold_ms * MS / 100 * 98).saturating_sub(2 * MS);
+        // The client's and the masters' clocks may each be fast by less than 1%, and each side rounds to milliseconds.
+        let shortest = (min_hold_ms * MS / 100 * 98).saturating_sub(2 * ROUNDING);
         self.schedule_in(shortest, Event::CheckMinHold { op });
     }
 

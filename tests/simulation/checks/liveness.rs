@@ -9,7 +9,7 @@ use redlock::timing::REPLY_TIMEOUT;
 use redlock::wire::script::{Grant, Release};
 
 use crate::simulation::checks::Violation;
-use crate::simulation::checks::bounds::with_clock_drift;
+use crate::simulation::checks::bounds::{ROUNDING, with_clock_drift};
 use crate::simulation::checks::history::{Op, Start};
 use crate::simulation::network::MAX_PACKET_GAP;
 use crate::simulation::scenarios::Scenario;
@@ -37,10 +37,10 @@ impl World {
         self.check_duration(op, start, bound + driver_delay);
     }
 
-    /// Checks that a call took at most `bound`, plus a millisecond for rounding.
+    /// Checks that a call took at most `bound`.
     pub fn check_duration(&mut self, op: usize, start: Start, bound: Nanos) {
         let took = self.running_time(self.history.ops[op].client, start);
-        if took > bound + MS {
+        if took > bound + ROUNDING {
             self.violation(
                 Violation::DeadlineExceeded,
                 &format!("op {op}: a call took {} ms of {} ms", took / MS, bound / MS),

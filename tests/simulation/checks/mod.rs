@@ -17,8 +17,8 @@ use strum::{EnumIter, EnumString};
 /// A kind of failure. Each comment states the invariant that was violated, and each kind has a mutant that causes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumIter, EnumString)]
 pub enum Violation {
-    /// Two clients never hold the same lock at the same time, each within the validity on its own clock, unless both are
-    /// readers.
+    /// Two clients never hold the same lock at the same time, each within the validity on its own clock, unless both
+    /// are readers.
     TwoHolders,
     /// While a lock is valid for its holder, a quorum of masters has it.
     NoQuorum,

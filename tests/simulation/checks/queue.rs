@@ -211,7 +211,8 @@ impl World {
         let cutoff = reader.start.at.saturating_sub(time_to_close_gate + GATE_TAKEOVER_DELAY);
 
         // With several waiters, the gate may have been another's. A call that returned quickly did not really wait.
-        let has_waited = |other: &&Op| other.wait.end > cutoff.max(other.wait.start + time_to_close_gate / 10);
+        let shortest_wait = time_to_close_gate / 10; // tuned
+        let has_waited = |other: &&Op| other.wait.end > cutoff.max(other.wait.start + shortest_wait);
         let may_be_ahead = |other: &&Op| other.role != Some(Role::Reader) || other.start.at < cutoff;
         let rivals = self.history.ops.iter().filter(|other| other.overlaps(&reader.wanted));
         let waiters: Vec<_> = rivals.filter(has_waited).filter(may_be_ahead).collect();

@@ -1,7 +1,7 @@
 //! The safety checks: mutual exclusion, quorum, fencing tokens and validity. Start reading here.
 //!
 //! A caller is a [`Holder`] from the moment that an acquisition or an extension succeeds, until it begins to release
-//! the lock, is notified of a loss, or its lease runs out by its own clock. Each permit of a semaphore counts as a lock.
+//! the lock, is notified of a loss, or its lease runs out by its own clock. A semaphore's permit counts as a lock.
 //! `record_round` asserts that the engine neither invents a permit nor reuses a lock value.
 //!
 //! # What these checks trust
@@ -14,8 +14,8 @@
 //!
 //! # What they exempt
 //!
-//! - A lock that an operator deleted (`Fault::Delete`) after its round began. Its caller does not count as a holder, for
-//!   `TwoHolders` as well as `NoQuorum`, and its token may be out of order.
+//! - A lock that an operator deleted (`Fault::Delete`) after its round began. Its caller does not count as a holder,
+//!   for `TwoHolders` as well as `NoQuorum`, and its token may be out of order.
 //! - `NoQuorum` and `Revived`, in the runs that violate an assumption on purpose.
 //! - `check_had_quorum`, for a renewed lease, whose concurrent renewal may backfill masters. `NoQuorum` still applies.
 //! - `check_expiry_is_final`, for a late `extend()` of a plain lock. If that succeeds, its caller is a new holder.

@@ -27,6 +27,7 @@ use strum::{EnumIter, IntoEnumIterator};
 use tokio::sync::oneshot;
 
 use crate::simulation::acquire::acquire;
+use crate::simulation::client::driver::drift_ms;
 use crate::simulation::host::lock;
 use crate::simulation::plan::{log_uniform, one_of};
 use crate::simulation::steady::network::Network;
@@ -38,7 +39,7 @@ const FAULT: Range<Nanos> = SECOND..6 * SECOND;
 const SHORT_FAULT_END: Nanos = 1800 * MS;
 
 /// The TTL of the lease. It is shorter than the time for which a waiting call can defer a timeout.
-const LEASE_TTL: Ttl = Ttl { ms: 3000, drift_ms: 32 };
+const LEASE_TTL: Ttl = Ttl { ms: 3000, drift_ms: drift_ms(3000) };
 
 /// A period of measurement, and its limits as multiples of the fault-free run.
 struct Window {
@@ -54,7 +55,8 @@ const WINDOWS: [Window; 2] = [
     Window { name: "after the fault", time: 8 * SECOND..11 * SECOND, min_throughput: 0.5, max_cost: 1.5 },
 ];
 
-/// The fewest acquisitions that any one client may get, as a multiple of its number in the fault-free run.
+/// The fewest acquisitions that any one client may get, as a multiple of its number in the fault-free run. Tuned: one
+/// client's count varies more than the total, so this is below the limits for throughput.
 const MIN_SHARE: f64 = 0.3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, EnumIter)]
@@ -69,7 +71,7 @@ enum Lock {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, EnumIter)]
-enum Fault {
+enum SteadyFault {
     SlowMinority,
     FrozenMinority,
     DiskFullMinority,
@@ -90,7 +92,7 @@ enum Fault {
     OverloadWithCancellations,
 }
 
-impl Fault {
+impl SteadyFault {
     const fn needs_several_servers(self) -> bool {
         matches!(
             self,
@@ -105,9 +107,9 @@ impl Fault {
 
 /// The parameters of one seed.
 #[derive(Debug, Clone, Copy)]
-pub struct Scenario {
+pub struct SteadyPlan {
     seed: u64,
-    fault: Fault,
+    fault: SteadyFault,
     lock: Lock,
     has_tracking: bool,
     servers: usize,
@@ -195,17 +197,17 @@ impl Holders {
     }
 }
 
-impl Scenario {
+impl SteadyPlan {
     /// This many consecutive seeds cover every combination of fault, lock and tracking.
     pub fn combination_count() -> u64 {
         Self::combinations().len() as u64
     }
 
-    fn combinations() -> Vec<(Fault, Lock, bool)> {
+    fn combinations() -> Vec<(SteadyFault, Lock, bool)> {
         let mut combinations = Vec::new();
         for has_tracking in [true, false] {
             for lock in Lock::iter() {
-                combinations.extend(Fault::iter().map(|fault| (fault, lock, has_tracking)));
+                combinations.extend(SteadyFault::iter().map(|fault| (fault, lock, has_tracking)));
             }
         }
         combinations
@@ -217,7 +219,7 @@ impl Scenario {
         let (fault, lock, has_tracking) = Self::combinations()[index];
         let servers = if fault.needs_several_servers() { 3 } else { one_of(&mut random, &[1, 3]) };
         // Among exclusive waiters, a client that reaches fewer servers gets fewer turns. The guide states that limit.
-        let lock = if fault == Fault::Partition { Lock::ReadWrite } else { lock };
+        let lock = if fault == SteadyFault::Partition { Lock::ReadWrite } else { lock };
         // Where many calls run at once, a long round trip keeps their number, and so the cost of a run, small.
         let is_crowded = lock == Lock::LargeSemaphore || fault.is_overload();
         let round_trip = if is_crowded { 40 * MS } else { log_uniform(&mut random, 2 * MS, 20 * MS) };
@@ -242,12 +244,12 @@ impl Scenario {
         violations
     }
 
-    fn run(self, fault: Option<Fault>) -> [Counts; 2] {
+    fn run(self, fault: Option<SteadyFault>) -> [Counts; 2] {
         let mut network = Network::new(self.seed, self.servers, self.round_trip / 2, self.has_tracking);
         let holders = Arc::<Mutex<Holders>>::default();
         let mut clients = Vec::new();
         for index in 0..self.clients {
-            let session = network.add_client(if fault == Some(Fault::ServerOrder) { index } else { 0 });
+            let session = network.add_client(if fault == Some(SteadyFault::ServerOrder) { index } else { 0 });
             let client = Arc::new(Client {
                 scenario: self,
                 fault,
@@ -280,7 +282,7 @@ impl Scenario {
         network.run_until(FAULT.start);
         self.set_fault(&mut network, fault);
         network.run_until(SHORT_FAULT_END);
-        if fault == Some(Fault::OutOfMemory) {
+        if fault == Some(SteadyFault::OutOfMemory) {
             self.set_fault(&mut network, None);
         }
         let during = measure(&mut network, &WINDOWS[0]);
@@ -288,17 +290,17 @@ impl Scenario {
         [during, measure(&mut network, &WINDOWS[1])]
     }
 
-    fn set_fault(self, network: &mut Network, fault: Option<Fault>) {
+    fn set_fault(self, network: &mut Network, fault: Option<SteadyFault>) {
         for server in &mut network.servers {
-            server.master.is_out_of_memory = fault == Some(Fault::OutOfMemory);
-            server.master.denies_wake_keys = fault == Some(Fault::DeniedWakeKeys);
+            server.master.is_out_of_memory = fault == Some(SteadyFault::OutOfMemory);
+            server.master.denies_wake_keys = fault == Some(SteadyFault::DeniedWakeKeys);
         }
         let victim = &mut network.servers[self.victim];
-        victim.delay = if fault == Some(Fault::SlowMinority) { 100 * MS } else { self.round_trip / 2 };
-        victim.frozen_until = if fault == Some(Fault::FrozenMinority) { FAULT.end } else { 0 };
-        victim.is_disk_full = fault == Some(Fault::DiskFullMinority);
-        victim.unreachable_from = (fault == Some(Fault::Partition)).then_some(0);
-        if fault == Some(Fault::DroppedConnections) {
+        victim.delay = if fault == Some(SteadyFault::SlowMinority) { 100 * MS } else { self.round_trip / 2 };
+        victim.frozen_until = if fault == Some(SteadyFault::FrozenMinority) { FAULT.end } else { 0 };
+        victim.is_disk_full = fault == Some(SteadyFault::DiskFullMinority);
+        victim.unreachable_from = (fault == Some(SteadyFault::Partition)).then_some(0);
+        if fault == Some(SteadyFault::DroppedConnections) {
             network.drop_connections();
         }
     }
@@ -314,8 +316,8 @@ impl Scenario {
 
 /// One process in one run.
 struct Client {
-    scenario: Scenario,
-    fault: Option<Fault>,
+    scenario: SteadyPlan,
+    fault: Option<SteadyFault>,
     index: usize,
     acquisitions: AtomicU64,
     has_lease: AtomicBool,
@@ -354,13 +356,13 @@ impl Client {
 
     fn role(&self) -> Role {
         let is_writer =
-            if self.scenario.fault == Fault::Partition { self.index == 0 } else { self.index.is_multiple_of(2) };
+            if self.scenario.fault == SteadyFault::Partition { self.index == 0 } else { self.index.is_multiple_of(2) };
         if is_writer { Role::Writer } else { Role::Reader }
     }
 
     /// Starts the callers that loop, and then the additional calls that the fault needs.
     async fn run(self: Arc<Self>, context: Arc<SessionContext>) {
-        let Scenario { callers_per_client, round_trip, .. } = self.scenario;
+        let SteadyPlan { callers_per_client, round_trip, .. } = self.scenario;
         let spawn = |calls: u64, hold_until: Nanos| {
             let client = Arc::clone(&self);
             let own = Arc::clone(&context);
@@ -374,7 +376,7 @@ impl Client {
             spawn(u64::MAX, 0);
         }
         context.handle().sleep(Duration::from_nanos(FAULT.start)).await;
-        if self.fault == Some(Fault::SlowTurn) && self.index == 0 {
+        if self.fault == Some(SteadyFault::SlowTurn) && self.index == 0 {
             for _ in 0..self.scenario.permits() {
                 spawn(1, SHORT_FAULT_END);
             }
@@ -386,7 +388,7 @@ impl Client {
     }
 
     /// Returns the fault if it is an overload that is present now.
-    fn overload(&self, context: &SessionContext) -> Option<Fault> {
+    fn overload(&self, context: &SessionContext) -> Option<SteadyFault> {
         self.fault.filter(|fault| fault.is_overload() && FAULT.contains(&now(context)))
     }
 
@@ -394,7 +396,7 @@ impl Client {
     async fn call(&self, context: &SessionContext, hold_until: Nanos) {
         const PATIENCE: Duration = Duration::from_millis(300);
         let (timeout, cancel_after) = match self.overload(context) {
-            Some(Fault::OverloadWithTimeouts) => (PATIENCE, Duration::MAX),
+            Some(SteadyFault::OverloadWithTimeouts) => (PATIENCE, Duration::MAX),
             Some(_) => (Duration::MAX, PATIENCE),
             None => (Duration::MAX, Duration::MAX),
         };
@@ -431,7 +433,7 @@ impl Client {
         Request {
             target,
             ttl_ms: 30_000,
-            drift_ms: 302,
+            drift_ms: drift_ms(30_000),
             quorum: majority(self.scenario.servers),
             retry: Retry::Until(timeout),
             retry_delay: Duration::from_millis(200),
@@ -475,7 +477,7 @@ fn degraded_run_violates_the_rules() {
 #[test]
 fn mutant_leads_to_two_holders() {
     redlock::mutants::activate(Some(redlock::mutants::Mutant::UnlockWithoutCompare));
-    let mut violations = (0..Scenario::combination_count()).flat_map(|seed| Scenario::new(seed).violations());
+    let mut violations = (0..SteadyPlan::combination_count()).flat_map(|seed| SteadyPlan::new(seed).violations());
     let has_two_holders = violations.any(|violation| violation.contains("two holders"));
     redlock::mutants::activate(None);
     assert!(has_two_holders);
