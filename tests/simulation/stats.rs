@@ -18,6 +18,9 @@ pub struct Stats {
     pub first_proposal_tokens: u64,
     pub extensions: u64,
     pub losses: u64,
+    /// How often several callers attempted a free lock at the same moment, and how often all of them failed.
+    pub races: u64,
+    pub races_without_winner: u64,
     /// The total time from call to acquisition.
     pub waited: Nanos,
     /// The scenarios in which a lock was acquired.
@@ -36,6 +39,8 @@ impl Stats {
         self.first_proposal_tokens += other.first_proposal_tokens;
         self.extensions += other.extensions;
         self.losses += other.losses;
+        self.races += other.races;
+        self.races_without_winner += other.races_without_winner;
         self.waited += other.waited;
         self.scenarios.extend(&other.scenarios);
         self.faults.extend(&other.faults);
@@ -47,6 +52,7 @@ impl fmt::Display for Stats {
         write!(f, "{} acquisitions, {} of them contended, ", self.acquisitions, self.contended)?;
         write!(f, "{} with a token, {} of those in one round, ", self.tokens, self.first_proposal_tokens)?;
         write!(f, "{} extensions, {} losses, {} commands, ", self.extensions, self.losses, self.commands)?;
+        write!(f, "{} races, {} of them without a winner, ", self.races, self.races_without_winner)?;
         write!(f, "{} ms of waiting, {} events", self.waited / MS, self.events)
     }
 }

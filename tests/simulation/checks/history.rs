@@ -12,6 +12,7 @@ use redlock::engine::release::ReleaseReply;
 use redlock::engine::request::{Held, Progress, Request, Retry, Role, Vote};
 use redlock::engine::shared_lease::SharedLease;
 use redlock::lock_state::LockState;
+use redlock::wire::script::Grant;
 use redlock::wire::shared::MARKER;
 
 use crate::simulation::checks::bounds::ROUNDING;
@@ -105,6 +106,8 @@ pub struct Op {
     pub is_running: bool,
     pub is_cancelled: bool,
     pub is_contended: bool,
+    /// Whether the votes of a failed acquisition include a grant.
+    pub saw_grant: bool,
     /// Whether the lock was released by its value alone, which ignores `min_hold`.
     pub is_released_by_key: bool,
 }
@@ -245,6 +248,7 @@ impl World {
             is_running: true,
             is_cancelled: false,
             is_contended,
+            saw_grant: false,
             is_released_by_key: false,
         });
         self.log(|| format!("worker {worker} locks, op {op}"));
@@ -313,7 +317,7 @@ impl World {
         self.end_wait(op);
         self.check_quorum_contacted(op, votes);
         self.check_uncontended_acquire(op, false);
-        self.check_someone_wins(op);
+        self.history.ops[op].saw_grant = votes.contains(&Ok(Grant::Granted));
         if let Some(key) = self.history.ops[op].keys.last().cloned() {
             // After a timeout, or if all permits were held, the votes may not be those of the last round.
             if self.plan.timeout.is_none() && !self.plan.is_semaphore {

@@ -9,7 +9,7 @@ use redlock::timing::REPLY_TIMEOUT;
 use redlock::wire::script::{Grant, Release};
 
 use crate::simulation::checks::Violation;
-use crate::simulation::checks::bounds::{ROUNDING, with_clock_drift};
+use crate::simulation::checks::bounds::{MAX_ROUNDS_PER_ATTEMPT, ROUNDING, with_clock_drift};
 use crate::simulation::checks::history::{Op, Start};
 use crate::simulation::network::MAX_PACKET_GAP;
 use crate::simulation::scenarios::Scenario;
@@ -96,16 +96,28 @@ impl World {
         }
     }
 
-    /// Checks, when a call fails, that one of the calls that began with it has acquired the lock or still can.
-    pub fn check_someone_wins(&mut self, op: usize) {
-        if self.plan.scenario != Scenario::SimultaneousCallers {
-            return;
-        }
-        let began = self.history.ops[op].wait.start;
-        let has_won = |call: &Op| call.keys.iter().any(|key| self.history.rounds[key].is_acquired);
-        let mut calls = self.history.ops.iter().filter(|call| call.wait.start == began);
-        if !calls.any(|call| call.is_waiting() || has_won(call)) {
-            self.violation(Violation::NoWinner, &format!("all calls that began at {} ms failed", began / MS));
+    /// Checks that each race, the calls that began at the same moment, had a winner.
+    ///
+    /// A slow caller can leave a race unsettled in two ways, which `docs/how-it-works.md` states as a limit. Those
+    /// races are only counted, and the long run checks that they are rare.
+    fn check_races(&mut self) {
+        let starts: BTreeSet<_> = self.history.ops.iter().map(|call| call.wait.start).collect();
+        for began in starts {
+            let mut has_winner = false;
+            let mut has_slow_caller = false;
+            for (op, call) in self.history.ops.iter().enumerate().filter(|(_, call)| call.wait.start == began) {
+                let last_key = call.keys.last().unwrap();
+                let got_late_grant = self.count_grants(op, last_key) > 0 && !call.saw_grant;
+                let ran_out_of_rounds = call.keys.len() as u64 >= MAX_ROUNDS_PER_ATTEMPT;
+                has_slow_caller |= got_late_grant || ran_out_of_rounds;
+                has_winner |= self.history.rounds[last_key].is_acquired;
+            }
+
+            self.stats.races += 1;
+            self.stats.races_without_winner += u64::from(!has_winner);
+            if !has_winner && !has_slow_caller {
+                self.violation(Violation::NoWinner, &format!("all calls that began at {} ms failed", began / MS));
+            }
         }
     }
 
@@ -157,13 +169,16 @@ impl World {
         self.plan.round_trips(round_trips) + fragments * MAX_PACKET_GAP
     }
 
-    /// Checks that every call has returned by the end of the run, unless its client has crashed.
+    /// Checks that every call has returned unless its client has crashed, and that the scenario made progress.
     pub fn check_end_of_run(&mut self) {
         if let Some(op) = self.history.ops.iter().position(|op| op.is_running && !self.is_paused(op.client)) {
             self.violation(Violation::DeadlineExceeded, &format!("op {op} never completed"));
         }
         if self.extensions.iter().any(|pending| !self.is_paused(self.history.ops[pending.record.op].client)) {
             self.violation(Violation::DeadlineExceeded, "an extension never completed");
+        }
+        if self.plan.scenario == Scenario::SimultaneousCallers {
+            self.check_races();
         }
         if self.plan.scenario == Scenario::HighLatency && self.stats.acquisitions == 0 && !self.history.ops.is_empty() {
             self.violation(Violation::NoProgressAtHighLatency, "no lock was acquired in the whole run");
