@@ -37,7 +37,7 @@ pub enum Scenario {
     Overload,
     /// Callers stop reading replies in the middle of an extension, while the driver keeps renewing the lease.
     BlockedEventLoop,
-    /// Each client is near another master, and all call `lock()` on a free lock at the same moment, with one attempt,
+    /// The clients are near different masters, and call `lock()` on a free lock at the same moment, with one attempt,
     /// like cron jobs in several zones. A minority of the masters may be down.
     SimultaneousCallers,
     /// A minority of the masters is down, and an operator deletes the locks on all others.

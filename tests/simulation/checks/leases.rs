@@ -179,7 +179,7 @@ impl World {
         }
     }
 
-    /// Checks that a lease which has just run out did not do so without notice.
+    /// Checks that a lease has not expired without its holder being notified.
     pub fn check_expiry_was_announced(&mut self, op: usize) {
         if !self.history.leases[&op].lease.with(|state| state.has_ended()) {
             self.check_notice_is_early(op);

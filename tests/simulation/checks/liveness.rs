@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// Checks that each race, the calls that began at the same moment, had a winner.
+    /// Checks that each race had a winner. A race consists of the calls that began at the same moment.
     ///
     /// A slow caller can leave a race unsettled in two ways, which `docs/how-it-works.md` states as a limit. Those
     /// races are only counted, and the long run checks that they are rare.

@@ -38,7 +38,8 @@ pub enum Violation {
     WrongReply,
     /// Without faults or contention, the first attempt succeeds, in one round trip if the connections are open.
     SlowUncontendedAcquire,
-    /// If several callers attempt a free lock at the same moment, one of them acquires it.
+    /// If several callers attempt a free lock at the same moment, one of them acquires it. `check_races` has two
+    /// exemptions.
     NoWinner,
     /// Each fencing token is greater than all earlier tokens of the same lock.
     TokenOrder,

@@ -1,7 +1,7 @@
 //! The safety checks: mutual exclusion, quorum, fencing tokens and validity. Start reading here.
 //!
 //! A caller is a [`Holder`] from the moment that an acquisition or an extension succeeds, until it begins to release
-//! the lock, is notified of a loss, or its lease runs out by its own clock. A semaphore's permit counts as a lock.
+//! the lock, is notified of a loss, or its lease expires by its own clock. A semaphore's permit counts as a lock.
 //! `record_round` asserts that the engine neither invents a permit nor reuses a lock value.
 //!
 //! # What these checks trust
@@ -50,7 +50,7 @@ const CLOCK_READS_PER_TURN: u64 = 100;
 #[derive(Default)]
 pub struct Safety {
     holders: Vec<Holder>,
-    /// The callers whose lease has run out, until they release it.
+    /// The callers whose lease has expired, until they release it.
     expired: Vec<Holder>,
     /// The greatest fencing token so far, by resource.
     greatest_tokens: BTreeMap<Vec<u8>, u64>,

@@ -174,7 +174,7 @@ impl Window {
 
 /// The check of mutual exclusion. The TTL outlasts the run, so a caller holds its lock throughout its block.
 ///
-/// Exempt are the first client's lease, which has no rival, and canceled calls, which run no block.
+/// The check exempts the first client's lease, which has no rival, and canceled calls, which run no block.
 #[derive(Default)]
 struct Holders {
     /// Whether each holder is a reader, by lock or permit and then by lock value.
