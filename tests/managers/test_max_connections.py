@@ -160,6 +160,8 @@ def test_abandoned_grant_on_shared_connection_is_released(proxy, end):
     if end == "cancel":
         task.cancel()
         loop.run_until_complete(asyncio.wait([task]))
+    # Otherwise "Task was destroyed but it is pending!" is logged during whichever test collects the task.
+    loop.set_exception_handler(lambda *_: None)
     loop.close()
     task.get_coro().close()
 
