@@ -110,4 +110,4 @@ class Interface:
             close = getattr(each, "aclose", None) or each.close  # the clients of redis-py 5.0.0 have no aclose
             self._loop.run(close()) if self.is_async else close()
         self._loop.stop()
-        assert self._errors == []
+        assert self._errors == [], self._errors
