@@ -250,6 +250,31 @@ def test_close_does_not_break_concurrent_fallback_calls(interface, trusting):
         call.result()
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("sharing_managers", [0, 1])
+def test_close_keeps_connection_of_slow_fallback_call(interface, trusting, masters, sharing_managers):
+    (server,) = masters(1)
+    items = [{**trusting("version 1"), "socket_timeout": 20}]
+    dlm, *_others = [interface.redlock(items, 1) for _ in range(1 + sharing_managers)]
+    close = dlm.aclose if interface.is_async else dlm.close
+    assert dlm.status("r") is None
+
+    server.admin.client_pause(20_000, all=False)
+    with ThreadPoolExecutor() as threads:
+        try:
+            call = threads.submit(dlm.lock, "r", TTL)
+            wait_until(lambda: server.info("blocked_clients"))
+            connections = server.info("total_connections_received")
+            close()
+        finally:
+            server.admin.client_unpause()
+    assert call.result()
+    assert server.info("total_connections_received") == connections  # redis-py would hide the error by reconnecting
+
+    close()
+    wait_until(lambda: not server.connections())
+
+
 # -- transient handshake failures --------------------------------------------------------------------------------------
 
 
