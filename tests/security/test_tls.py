@@ -235,8 +235,11 @@ def test_first_delegate_status_honors_socket_timeout(interface, trusting, master
 
 
 @pytest.mark.slow
-def test_close_does_not_break_concurrent_fallback_calls(interface, trusting):
-    dlm = interface.redlock([{**trusting("version 1"), "socket_timeout": 20}], 1)
+def test_close_does_not_break_concurrent_fallback_calls(interface, trusting, monkeypatch):
+    place = trusting("version 1")
+    # redis-py loads the system CAs for each connection. On a busy machine, that blocks the loop until calls time out.
+    monkeypatch.setenv("SSL_CERT_FILE", place["ssl_ca_certs"])
+    dlm = interface.redlock([{**place, "socket_timeout": 20}], 1)
 
     def work(name):
         for _ in range(15):
