@@ -94,13 +94,13 @@ def test_connections_are_not_shared_between_users(three):
 
 
 def test_master_failure_is_shared_between_managers(masters):
-    servers = masters(3)
+    servers = masters(1)  # with a majority elsewhere, `lock` could return before it notices the failure
     one, other = manager(servers), manager(servers)
     warm(one, servers)
     servers[0].kill()
-    lock_and_unlock(one)
-    wait_until(lambda: one.stats().servers[0].failure)
+    assert one.lock("r", TTL) is False
     failure = one.stats().servers[0].failure
+    assert "cannot connect" in failure
     assert [dlm.stats().servers[0].failure for dlm in (other, manager(servers))] == [failure, failure]
     assert manager(servers).stats().servers[0].errors == 0, "a new manager counts its own errors"
 
