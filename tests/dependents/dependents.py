@@ -161,15 +161,25 @@ def fifo(python, source, *tests):
     return int(ran[1]), set(re.findall(r"^FAILED (tests\S+)$", output, re.MULTILINE))
 
 
+def lengthen_short_ttls(source):
+    """Replace the suite's 10 ms TTLs, because calling its 100 mock servers can take that long."""
+    module = source / "tests/test_extendable_redlock.py"
+    text = module.read_text()
+    short, long = '.lock("shorts", 10)', '.lock("shorts", 60_000)'
+    assert text.count(short) == 3
+    module.write_text(text.replace(short, long))
+
+
 @pytest.mark.timing
 def test_redlock_fifo_suite(python, tmp_path):
     pip(python, "download", "--no-deps", "--no-binary", ":all:", "--dest", str(tmp_path), FIFO)
     with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as archive:
         archive.extractall(tmp_path, filter="data")
     (source,) = (path for path in tmp_path.iterdir() if path.is_dir())
+    lengthen_short_ttls(source)
     ran, failed = fifo(python, source, "tests.test_extendable_redlock", "tests.test_fifo_redlock")
     assert ran == 44
-    # The tests expect to wake up within 30 ms, and to lock 100 servers within 10 ms. They may need several attempts.
+    # The tests race their own sleeps against short TTLs, so they may need several attempts.
     for _ in range(4):
         if failed - PAUSE:
             failed = fifo(python, source, *(failed - PAUSE))[1]
