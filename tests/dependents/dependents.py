@@ -140,17 +140,6 @@ for test, _ in result.failures + result.errors:
     print("FAILED " + test.id())
 """
 
-# These tests call `lock` in a loop without a delay. They rely on redlock-py's delay after its last attempt.
-# This library has no such delay, because it slowed down every failed call.
-PAUSE = {
-    f"tests.test_fifo_redlock.FIFORedlockTest.{name}"
-    for name in (
-        "test_call_order_orchestrated",
-        "test_call_order_orchestrated_with_unlock",
-        "test_ephemeral_locks_use_the_ephemeral_ttl_while_regular_locks_have_requested_ttl",
-    )
-}
-
 
 def fifo(python, source, *tests):
     """Run the tests; return how many ran and which failed."""
@@ -179,8 +168,8 @@ def test_redlock_fifo_suite(python, tmp_path):
     lengthen_short_ttls(source)
     ran, failed = fifo(python, source, "tests.test_extendable_redlock", "tests.test_fifo_redlock")
     assert ran == 44
-    # The tests race their own sleeps against short TTLs, so they may need several attempts.
+    # The tests expect to wake up within 30 ms, so they may need several attempts.
     for _ in range(4):
-        if failed - PAUSE:
-            failed = fifo(python, source, *(failed - PAUSE))[1]
-    assert failed <= PAUSE
+        if failed:
+            failed = fifo(python, source, *failed)[1]
+    assert not failed
