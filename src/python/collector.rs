@@ -24,15 +24,34 @@ enum Collection {
     InGreenlet(Option<usize>),
 }
 
+/// A thread-local whose only purpose is to be destroyed. See [`is_thread_exiting`].
+struct Canary;
+
+impl Drop for Canary {
+    fn drop(&mut self) {}
+}
+
 thread_local! {
     static COLLECTION: Cell<Collection> = const { Cell::new(Collection::Idle) };
+    static CANARY: Canary = const { Canary };
+}
+
+/// Returns whether this thread's thread-local destructors have run, after which `greenlet.getcurrent()` crashes. uWSGI
+/// runs Python's exit handlers and finalizers that late.
+///
+/// A thread's first call registers the destructor, so the result is only reliable if that call came before the exit.
+pub(super) fn is_thread_exiting() -> bool {
+    CANARY.try_with(|_| ()).is_err()
 }
 
 /// Returns whether the garbage collector is running the caller.
 #[pyfunction]
 pub(super) fn is_collecting(py: Python<'_>) -> bool {
+    // Every operation of a thread passes through here, which also registers that thread's canary.
+    let can_call_greenlet = !is_thread_exiting();
     match COLLECTION.get() {
         Collection::Idle => false,
+        _ if !can_call_greenlet => true,
         Collection::Started => {
             COLLECTION.set(Collection::InGreenlet(current_greenlet(py)));
             true
@@ -50,28 +69,16 @@ fn current_greenlet(py: Python<'_>) -> Option<usize> {
 }
 
 /// The entry in `gc.callbacks`. It is native, because a Python function there could swallow a `KeyboardInterrupt`.
-#[pyfunction]
-fn record_phase(py: Python<'_>, phase: &str, _info: &Bound<'_, PyAny>) {
-    if phase != "start" {
-        return COLLECTION.set(Collection::Idle);
-    }
-    COLLECTION.set(Collection::Started);
-    if should_look_up_greenlet(py) {
-        COLLECTION.set(Collection::InGreenlet(current_greenlet(py)));
-    }
-}
-
-/// Returns whether to identify the collector's greenlet before any finalizer can yield.
 ///
-/// `greenlet.getcurrent()` also finalizes the greenlets that other threads have dropped. Before Python 3.12, that can
-/// cause the crash described above if greenlets share a context, which those of gevent and eventlet don't.
-fn should_look_up_greenlet(py: Python<'_>) -> bool {
-    let is_imported = |name| MODULES.get(py).is_some_and(|modules| modules.bind(py).contains(name).unwrap_or(false));
-    py.version_info() >= (3, 12) || is_imported(intern!(py, "gevent")) || is_imported(intern!(py, "eventlet"))
+/// Every process that imports this package runs the callback, so it must not call Python or another library.
+#[pyfunction]
+fn record_phase(phase: &str, _info: &Bound<'_, PyAny>) {
+    COLLECTION.set(if phase == "start" { Collection::Started } else { Collection::Idle });
 }
 
 /// Subscribes to the start and the end of each collection.
 pub(super) fn install(module: &Bound<'_, PyModule>) -> PyResult<()> {
+    is_thread_exiting(); // registers the canary of the importing thread
     MODULES.import(module.py(), "sys", "modules")?;
     let callbacks = module.py().import("gc")?.getattr("callbacks")?;
     callbacks.call_method1("append", (wrap_pyfunction!(record_phase, module)?,))?;

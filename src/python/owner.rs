@@ -17,7 +17,7 @@ use pyo3::types::{PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit, intern};
 use rpds::RedBlackTreeMapSync;
 
-use crate::python::collector::is_collecting;
+use crate::python::collector::{is_collecting, is_thread_exiting};
 use crate::runtime::lock;
 
 /// Python objects that must stay available while the interpreter shuts down.
@@ -175,7 +175,9 @@ impl Runner {
             return Ok(Self::Task(task.as_ptr().addr()));
         }
 
-        if let Some(greenlet) = call_if_imported(modules, intern!(py, "greenlet"), intern!(py, "getcurrent"))? {
+        if !is_thread_exiting()
+            && let Some(greenlet) = call_if_imported(modules, intern!(py, "greenlet"), intern!(py, "getcurrent"))?
+        {
             let is_main_greenlet = greenlet.getattr(intern!(py, "parent"))?.is_none();
             if !is_main_greenlet {
                 return Ok(Self::Greenlet(greenlet.as_ptr().addr()));

@@ -34,16 +34,22 @@ def test_collector_releases_without_crash_or_warning(masters, monkeypatch, manag
     nothing_left([server])
 
 
-@pytest.mark.parametrize(
-    "modules, work",
-    [("greenlet", "self.lease.release()"), ("gevent, greenlet", "pass")],
-    ids=["releasing", "unrelated"],
-)
-def test_other_greenlets_do_not_count_as_finalizers(masters, modules, work):
+def test_collection_does_not_call_greenlet():
+    """Under uWSGI, the last collections run after greenlet has destroyed its thread state. See test_uwsgi.py."""
+    pytest.importorskip("gevent")
+    source = """
+    import gc, gevent, greenlet
+    greenlet.getcurrent = lambda: say("called")
+    gc.collect()
+    """
+    assert run(source) == ""
+
+
+def test_other_greenlets_do_not_count_as_finalizers(masters):
     """Under gevent, a finalizer that waits lets other greenlets run in the middle of the collection."""
     pytest.importorskip("gevent")
-    source = f"""
-    import gc, {modules}
+    source = """
+    import gc, greenlet
     dlm = Redlock(sys.argv[1:])
     mutex = dlm.mutex("r", reentrant=True)
 
@@ -55,7 +61,7 @@ def test_other_greenlets_do_not_count_as_finalizers(masters, modules, work):
 
     class Finalizer:
         def __del__(self):
-            {work}
+            self.lease.release()
             greenlet.greenlet(steal).switch()
 
     mutex.acquire()

@@ -1,22 +1,31 @@
-"""uWSGI, which forks without notifying Python and, with threads disabled, holds the GIL between requests."""
+"""uWSGI, which forks without notifying Python and, with threads disabled, holds the GIL between requests.
+
+It also finalizes Python only after the thread-local destructors have run, including those of greenlet.
+"""
 
 import contextlib
 import os
+import re
 import shutil
 import signal
 import subprocess
 import sys
 import urllib.request
+from pathlib import Path
 
 import pytest
 
 from support.background import free_port
+from support.locks import nothing_left
 from support.servers import wait_until
 
 pytestmark = [
     pytest.mark.check,
     pytest.mark.skipif(not (shutil.which("uwsgi_python3") or os.environ.get("CI")), reason="needs uWSGI"),
 ]
+
+# gevent, built for the Python that uWSGI embeds. `make test-recipes` installs it.
+UWSGI_PACKAGES = Path(__file__).parents[2] / ".venvs" / "uwsgi"
 
 APP = """
 import os, time
@@ -49,6 +58,35 @@ leader = {}(os.environ["MASTERS"].split()).mutex(f"leader-{{os.getpid()}}")
 {}
 """
 
+# Each worker records that its exit handlers have finished, and whether they released the lock named after the worker.
+RECYCLED = """
+import atexit, gc, os, pathlib
+import gevent, redis
+from redlock import Redlock
+
+dlm = Redlock(os.environ["MASTERS"].split())
+admin = redis.Redis.from_url(os.environ["MASTERS"])
+
+@atexit.register
+def last_handler():
+    gc.collect()
+    pid = str(os.getpid())
+    pathlib.Path(__file__).with_name(pid).write_text("locked" if admin.exists(pid) else "finished")
+
+def use(mutex):
+    with mutex:
+        assert admin.exists(os.getpid())
+
+def application(environ, respond):
+    respond("200 OK", [])
+    gevent.getcurrent()
+    pid = str(os.getpid())
+    mutex = dlm.mutex(pid, reentrant=True)
+    if environ["PATH_INFO"] == "/first":
+        {request}
+    return [pid.encode()]
+"""
+
 
 @contextlib.contextmanager
 def serving(source, servers, folder, *options):
@@ -61,7 +99,8 @@ def serving(source, servers, folder, *options):
     app, log, address = folder / "app.py", folder / "log", f"127.0.0.1:{free_port()}"
     app.write_text(source)
     log.write_text("")
-    packages = os.pathsep.join(path for path in sys.path if path.endswith(("site-packages", "python")))
+    our_packages = [path for path in sys.path if path.endswith(("site-packages", "python"))]
+    packages = os.pathsep.join([str(UWSGI_PACKAGES), *our_packages])
     environment = {"PATH": "/usr/bin", "PYTHONPATH": packages, "MASTERS": " ".join(each.url for each in servers)}
     words = ["uwsgi_python3", "--master", *options, f"--http-socket={address}", f"--logto={log}", f"--wsgi-file={app}"]
     with subprocess.Popen(words, env=environment, start_new_session=True) as uwsgi:
@@ -72,7 +111,7 @@ def serving(source, servers, folder, *options):
             os.killpg(uwsgi.pid, signal.SIGKILL)  # a worker may hang
             raise
         uwsgi.send_signal(signal.SIGINT)
-    assert "Traceback" not in log.read_text()
+    assert not re.search("Traceback|panicked|Segmentation Fault|killed by signal", log.read_text()), log.read_text()
 
 
 def test_renewal_survives_worker_recycling(servers, tmp_path):
@@ -93,3 +132,25 @@ def test_workers_serve_after_prefork_acquire(servers, tmp_path, manager, last_li
     for _ in range(8):  # it is a race, which about half of the starts would lose
         with serving(PRELOADED.format(manager, last_line), servers, tmp_path, "--enable-threads") as get:
             assert get("") == "served"
+
+
+@pytest.mark.parametrize("threads", [[], ["--enable-threads"]], ids=["default", "threads"])
+@pytest.mark.parametrize(
+    "request_code",
+    [
+        pytest.param("pass", id="import only"),
+        pytest.param("dlm.unlock(dlm.lock(pid, 20_000))", id="lock"),
+        pytest.param("mutex.acquire(); atexit.register(mutex.release)", id="release at exit"),
+        pytest.param("use(mutex); atexit.register(use, mutex)", id="block at exit"),
+        pytest.param("atexit.register(use, mutex)", id="first block at exit"),
+    ],
+)
+def test_recycled_worker_exits_cleanly(masters, tmp_path, request_code, threads):
+    servers = masters(1)
+    source = RECYCLED.format(request=request_code)
+    with serving(source, servers, tmp_path, "--max-requests=2", "--min-worker-lifetime=0", *threads) as get:
+        pid = get("first")
+        assert get("second") == pid
+        assert get("third") != pid
+    assert (tmp_path / pid).read_text() == "finished"
+    nothing_left(servers)
