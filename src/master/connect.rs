@@ -123,6 +123,10 @@ async fn run_handshake(
     let (selected, checked) = join(select_database(&connection, endpoint.db), check).await;
     selected?;
     checked?;
+    if !connection.capabilities().is_cluster && health.topology().is_only_announced(&endpoint.address) {
+        let reason = format!("the cluster announces {}, which is not a cluster node", endpoint.address);
+        return Err(Error::connect(&reason).into());
+    }
     Ok(connection)
 }
 

@@ -113,6 +113,12 @@ impl Topology {
         candidates.min_by_key(|&address| self.failed.iter().position(|failed| failed == address))
     }
 
+    /// Returns whether `address` is known only from a slot map, and the cluster has never redirected this client. Such
+    /// an address may be private to the cluster's network, and lead to an unrelated server here.
+    pub(super) fn is_only_announced(&self, address: &Address) -> bool {
+        !self.has_redirected && self.nodes.contains(address) && !self.seeds.contains(address)
+    }
+
     /// Returns whether commands are routed to `address`. If not, connections to that address are no longer needed.
     pub(super) fn is_in_use(&self, address: &Address) -> bool {
         let is_routed_by_slot = self.has_redirected && self.nodes.contains(address);

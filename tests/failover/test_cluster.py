@@ -27,7 +27,7 @@ from support.locks import (
 from support.loops import run
 from support.scripted import NIL, OK, Action, DelayedReply
 from support.servers import queue_key, wait_until
-from support.topology import SERVICE, Cluster
+from support.topology import SERVICE, SLOTS, Cluster
 
 pytestmark = pytest.mark.one_python
 
@@ -439,6 +439,52 @@ def test_promoted_replica_is_discovered_through_seed(kind):
         dlm.unlock(lock)
         assert replica.keys() == {f"{{{key}}}.after".encode()}
         assert through_replica.lock(key, TTL)
+    finally:
+        cluster.stop()
+
+
+# -- one shard behind a mapped port ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("unrelated_kind", ["real", "without HELLO", "closing on HELLO"])
+def test_unrelated_server_at_announced_address_is_rejected(interface, spawn, scripted, make_proxy, unrelated_kind):
+    """As in a container, the node announces a port that leads to another server from the client's point of view."""
+    hello = b"-ERR unknown command 'HELLO'\r\n" if unrelated_kind == "without HELLO" else Action.CLOSE
+    fake = scripted(lambda command: hello if command.name == "HELLO" else None)
+    unrelated = make_proxy(spawn() if unrelated_kind == "real" else fake)
+    node = spawn("--cluster-enabled", "yes", "--cluster-announce-port", str(unrelated.port))
+    node.admin.execute_command("CLUSTER", "ADDSLOTS", *range(SLOTS))
+    wait_until(lambda: node.admin.cluster("INFO")["cluster_state"] == "ok", 30)
+    mapped = make_proxy(node)
+    dlm = interface.manager([with_long_timeout(mapped)])
+    lock = dlm.lock("r", TTL)
+
+    mapped.refuse()
+    mapped.reset()
+    assert dlm.lock("r", TTL) is False
+    assert unrelated.links
+    assert unrelated.sets == 0
+
+    mapped.accept()
+    dlm.unlock(lock)
+    nothing_left([node])
+    assert dlm.lock("r", TTL).key == node.get("r")
+
+
+@pytest.mark.slow
+def test_lease_survives_failover_of_only_shard(kind):
+    """The client was never redirected, and knows the replica only by its announced address."""
+    cluster = Cluster(kind, shards=1, replicas=1)
+    try:
+        seed, replica = cluster.nodes
+        wait_until(lambda: len(seed.admin.execute_command("CLUSTER SLOTS")[0]) == 4, 30, "the replica in the slot map")
+        with manager([seed]).mutex("r", ttl=TTL_SECONDS) as lease:
+            wait_until(lambda: replica.admin.dbsize() == 1)
+            seed.kill()
+            replica.admin.execute_command("CLUSTER", "FAILOVER", "TAKEOVER")  # no master is left to hold an election
+            wait_until(lambda: cluster.owner("r") is replica and replica.admin.cluster("INFO")["cluster_state"] == "ok")
+            lease.extend()
+        nothing_left([replica])
     finally:
         cluster.stop()
 
