@@ -125,7 +125,7 @@ PYTHON_STEPS := test-slow release test-matrix test-recipes test-oldest-redis-py 
 RUST_STEPS := test-schedules test-replies test-model test-simulation test-mutants test-script-model \
 	$(if $(OLDEST_RUST),check-oldest-rust)
 # These need an idle machine.
-TIMING_STEPS := test-timing test-timing-matrix test-timing-dependents
+TIMING_STEPS := test-timing test-timing-matrix test-timing-oldest-redis-py test-timing-dependents
 
 # PyO3 reads the Python version from the interpreter in .venv.
 lint-rust: docs-rust | .venv/bin/python # run rustdoc, rustfmt and Clippy
@@ -250,14 +250,20 @@ test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py 
 	$(BIN)/python -m pytest -m 'not timing' tests/dependents/dependents.py
 
 # PYTHONPATH makes the oldest redis-py shadow the ones in .venv and redlock-py's environment, including in subprocesses.
+WITH_OLDEST_REDIS_PY := packages=$$(ls -d "$(CURDIR)"/.venvs/oldest-redis-py/lib/*/site-packages/redis) \
+	&& PYTHONPATH=$${packages%/redis}
+
 test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the tests sensitive to the redis-py version
-	packages=$$(ls -d "$(CURDIR)"/.venvs/oldest-redis-py/lib/*/site-packages/redis) && PYTHONPATH=$${packages%/redis} \
-		$(BIN)/python -m pytest $(PARALLEL) -m 'not (timing or check)' -k 'not uvloop' \
+	$(WITH_OLDEST_REDIS_PY) $(BIN)/python -m pytest $(PARALLEL) -m 'not (timing or check)' -k 'not uvloop' \
 		tests/cli/test_{doctor,output_and_options}.py \
 		tests/compat/test_{constructor,differential,overrides_and_doubles}.py \
 		tests/failover/test_{cluster,sentinel}.py \
 		tests/managers/test_{clients,close,max_connections,memory_servers}.py \
 		tests/security/test_{credentials,expiring_credentials,secrets,tls}.py
+
+test-timing-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed release # test short timeouts on that version
+	$(WITH_OLDEST_REDIS_PY) $(RELEASE)/python -m pytest --numprocesses=2 -k short_timeouts \
+		tests/compat/test_differential.py tests/failover/test_sentinel.py
 
 include .ci/platforms.mk
 

@@ -73,6 +73,7 @@ impl Effects for System {
         &self,
         address: &Address,
         keepalive: &Keepalive,
+        timeout: Duration,
         handle: &Handle,
     ) -> BoxFuture<'static, io::Result<Stream>> {
         let address = address.clone();
@@ -83,7 +84,7 @@ impl Effects for System {
             let socket = match address {
                 Address::Tcp { host, port } => {
                     let addresses = resolve::resolve(host, port, &handle).await?;
-                    socket::connect_any(&addresses, &unreachable, &keepalive, &handle).await?
+                    socket::connect_any(&addresses, &unreachable, &keepalive, timeout, &handle).await?
                 }
                 Address::Unix(path) => socket::connect_unix(&path, &handle).await?,
                 // Callers resolve a Sentinel address first and pass the master's address instead.

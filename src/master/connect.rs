@@ -3,7 +3,9 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::{join, join4};
 use redis::aio::MultiplexedConnection;
@@ -136,20 +138,30 @@ async fn open(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
     let Some(tls) = &endpoint.tls else { return Ok(socket) };
     let Address::Tcp { host, .. } = &endpoint.address else { return Ok(socket) };
 
-    let mut result = start_tls(tls, host, socket).await;
+    let timeout = endpoint.handshake_timeout().saturating_mul(2); // TLS 1.2 takes two round trips
+    let mut result = within(timeout, handle, start_tls(tls, host, socket)).await?;
     // A server sends this alert if it has no algorithm in common with rustls, but also on a transient fault.
     if let Err(error) = &result
         && let Some(HandshakeError::Alert(_)) = HandshakeError::of(error)
     {
         let socket = open_socket(endpoint, handle).await?;
-        result = start_tls(tls, host, socket).await;
+        result = within(timeout, handle, start_tls(tls, host, socket)).await?;
     }
     result.map_err(tls_error)
 }
 
 async fn open_socket(endpoint: &Endpoint, handle: &Handle) -> Result<Stream, Error> {
-    let result = handle.effects().connect(&endpoint.address, &endpoint.keepalive, handle).await;
-    result.map_err(|error| setup_error(&error.into()))
+    let timeout = endpoint.tcp_connect_timeout();
+    let result = handle.effects().connect(&endpoint.address, &endpoint.keepalive, timeout, handle).await;
+    result.map_err(|error| match error.kind() {
+        io::ErrorKind::TimedOut => Error::Timeout, // so that the master counts as hung, and releases don't wait for it
+        _ => setup_error(&error.into()),
+    })
+}
+
+/// Runs one step of the handshake. Fails with [`Error::Timeout`] if the step takes longer than `timeout`.
+async fn within<T>(timeout: Duration, handle: &Handle, step: impl Future<Output = T>) -> Result<T, Error> {
+    handle.timeout_while_driven(timeout, pin!(step)).await.ok_or(Error::Timeout)
 }
 
 async fn start_tls(settings: &TlsSettings, host: &str, socket: Stream) -> io::Result<Stream> {
@@ -200,8 +212,8 @@ async fn log_in_over(
     let outstanding = Outstanding::default();
     let source = stream.source();
     let stream = Bounded::new(stream, outstanding.clone());
-    let (connection, driver) =
-        MultiplexedConnection::new_with_config(&login, stream, config).await.map_err(classify)?;
+    let hello = MultiplexedConnection::new_with_config(&login, stream, config);
+    let (connection, driver) = within(endpoint.handshake_timeout(), handle, hello).await?.map_err(classify)?;
     let connection = Connection::new(
         connection,
         endpoint.address.clone(),
@@ -213,7 +225,7 @@ async fn log_in_over(
     connection.start(driver, source);
 
     if !is_resp3 {
-        log_in_resp2(&connection, &endpoint).await?;
+        within(endpoint.handshake_timeout(), handle, log_in_resp2(&connection, &endpoint)).await??;
     }
     Ok(connection)
 }
@@ -296,7 +308,7 @@ async fn select_database(connection: &Connection, db: i64) -> Result<(), Error> 
 
 /// Sends `SELECT`, and returns the server's error reply, if any.
 async fn send_select(connection: &Connection, db: i64) -> Result<Option<RedisError>, Error> {
-    match connection.call_without_timeout(cmd("SELECT").arg(db)).await? {
+    match connection.call(cmd("SELECT").arg(db), None).await? {
         Value::Okay => Ok(None),
         Value::ServerError(error) => Ok(Some(error.into())),
         other => Err(unexpected("SELECT", &other)),

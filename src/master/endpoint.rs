@@ -13,7 +13,8 @@ use crate::net::tls::TlsSettings;
 use crate::runtime::Handle;
 use crate::timing::REPLY_TIMEOUT;
 
-/// The connect timeout if the caller does not set one. Connecting may take longer than a round.
+/// The connect timeout if the caller does not set one, and the minimum time for all steps of opening a connection.
+/// Connecting may take longer than a round.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A username and password.
@@ -64,7 +65,7 @@ pub struct Endpoint {
     pub resp2: bool,
     /// The timeout for a single reply. Defaults to `REPLY_TIMEOUT`.
     pub socket_timeout: Option<Duration>,
-    /// The timeout for opening a connection, including the handshake. Defaults to `DEFAULT_CONNECT_TIMEOUT`.
+    /// The timeout for one TCP connect, as in redis-py. Defaults to `DEFAULT_CONNECT_TIMEOUT`.
     pub connect_timeout: Option<Duration>,
     /// The TCP keepalive settings.
     pub keepalive: Keepalive,
@@ -176,18 +177,34 @@ impl Endpoint {
         self.socket_timeout.unwrap_or(REPLY_TIMEOUT)
     }
 
-    /// Returns the timeout for opening a connection, from name resolution to the end of the handshake. A call that is
-    /// waiting for the connection may give up sooner.
+    /// Returns the timeout for the TCP connect to one IP address.
     #[must_use]
-    pub fn connection_timeout(&self) -> Duration {
+    pub fn tcp_connect_timeout(&self) -> Duration {
         self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT)
+    }
+
+    /// Returns the timeout for one round trip of the TLS handshake or the authentication. Never shorter than in
+    /// redis-py, which applies `socket_timeout`, unless [`Self::setup_timeout`] elapses first.
+    #[must_use]
+    pub fn handshake_timeout(&self) -> Duration {
+        match self.socket_timeout {
+            Some(timeout) => timeout.max(self.connect_timeout.unwrap_or(REPLY_TIMEOUT)),
+            None => self.setup_timeout(),
+        }
+    }
+
+    /// Returns the timeout for all steps of opening a connection, from name resolution to the end of the handshake. A
+    /// call that is waiting for the connection may give up sooner.
+    #[must_use]
+    pub fn setup_timeout(&self) -> Duration {
+        self.tcp_connect_timeout().max(DEFAULT_CONNECT_TIMEOUT)
     }
 
     /// Returns how long one command waits for a connection. After that, connecting continues in the background for the
     /// next command.
     #[must_use]
     pub fn connection_wait(&self) -> Duration {
-        self.connection_timeout().min(self.reply_timeout().max(REPLY_TIMEOUT))
+        self.setup_timeout().min(self.reply_timeout().max(REPLY_TIMEOUT))
     }
 
     /// Returns a copy for one connection, with the username and password from the credential provider, if there is one.
@@ -287,18 +304,27 @@ mod tests {
 
     #[test]
     fn timeouts_override_defaults() {
-        let short = Some(Duration::from_millis(100));
-        let long = Some(Duration::from_secs(30));
-        let timeouts = |socket_timeout, connect_timeout| {
-            let endpoint = Endpoint { socket_timeout, connect_timeout, ..at("redis") };
-            (endpoint.reply_timeout(), endpoint.connection_timeout(), endpoint.connection_wait())
+        // In milliseconds: one reply, one TCP connect, one handshake step, the whole setup, and a command's wait for it.
+        let timeouts = |socket_timeout: Option<u64>, connect_timeout: Option<u64>| {
+            let endpoint = Endpoint {
+                socket_timeout: socket_timeout.map(Duration::from_millis),
+                connect_timeout: connect_timeout.map(Duration::from_millis),
+                ..at("redis")
+            };
+            [
+                endpoint.reply_timeout(),
+                endpoint.tcp_connect_timeout(),
+                endpoint.handshake_timeout(),
+                endpoint.setup_timeout(),
+                endpoint.connection_wait(),
+            ]
+            .map(|timeout| timeout.as_millis())
         };
-        assert_eq!(timeouts(None, None), (REPLY_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, REPLY_TIMEOUT));
-        assert_eq!(
-            timeouts(short, short),
-            (Duration::from_millis(100), Duration::from_millis(100), Duration::from_millis(100))
-        );
-        assert_eq!(timeouts(short, long), (Duration::from_millis(100), Duration::from_secs(30), REPLY_TIMEOUT));
-        assert_eq!(timeouts(long, long), (Duration::from_secs(30), Duration::from_secs(30), Duration::from_secs(30)));
+        assert_eq!(timeouts(None, None), [500, 5000, 5000, 5000, 500]);
+        assert_eq!(timeouts(None, Some(100)), [500, 100, 5000, 5000, 500]);
+        assert_eq!(timeouts(Some(100), None), [100, 5000, 500, 5000, 500]);
+        assert_eq!(timeouts(Some(100), Some(100)), [100, 100, 100, 5000, 500]);
+        assert_eq!(timeouts(Some(100), Some(30_000)), [100, 30_000, 30_000, 30_000, 500]);
+        assert_eq!(timeouts(Some(30_000), Some(30_000)), [30_000; 5]);
     }
 }

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -76,16 +77,18 @@ impl Drop for ConnectAttempt<'_> {
 /// Connects to the first of `addresses` that accepts the connection.
 ///
 /// Attempts run concurrently. An unresponsive address delays the next by at most `HEAD_START`, and is tried last the
-/// next time.
+/// next time. As in redis-py, `timeout` applies to each address.
 pub async fn connect_any(
     addresses: &[SocketAddr],
     unreachable: &UnreachableAddresses,
     keepalive: &Keepalive,
+    timeout: Duration,
     handle: &Handle,
 ) -> io::Result<Socket> {
     let connect = |address| async move {
         let mut attempt = ConnectAttempt { address, unreachable, is_connected: false };
-        let socket = connect_tcp(address, keepalive, handle).await?;
+        let connecting = pin!(connect_tcp(address, keepalive, handle));
+        let socket = handle.timeout_while_driven(timeout, connecting).await.ok_or(io::ErrorKind::TimedOut)??;
         attempt.is_connected = true;
         Ok(socket)
     };

@@ -47,11 +47,14 @@ pub trait Effects: Clock + Send + Sync {
     /// Returns an error if no waker can be created. The host then only notices a wake-up once its current wait returns.
     fn host_waker(&self, handle: &Handle) -> io::Result<HostWaker>;
 
-    /// Opens a raw byte stream to `address`. Does not set up TLS, perform a handshake or apply a timeout.
+    /// Opens a raw byte stream to `address`. Does not set up TLS or perform a handshake.
+    ///
+    /// `timeout` limits each TCP connect, but not name resolution. Its error is [`io::ErrorKind::TimedOut`].
     fn connect(
         &self,
         address: &Address,
         keepalive: &Keepalive,
+        timeout: Duration,
         handle: &Handle,
     ) -> BoxFuture<'static, io::Result<Stream>>;
 }

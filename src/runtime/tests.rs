@@ -41,7 +41,7 @@ impl Effects for VirtualTime {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    fn connect(&self, _: &Address, _: &Keepalive, _: &Handle) -> BoxFuture<'static, io::Result<Stream>> {
+    fn connect(&self, _: &Address, _: &Keepalive, _: Duration, _: &Handle) -> BoxFuture<'static, io::Result<Stream>> {
         pending().boxed()
     }
 }

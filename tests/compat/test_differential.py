@@ -18,8 +18,10 @@ import redis
 
 from redlock import Lock
 from support.locks import HANG_TIMEOUT, TTL, held, manager, nothing_left, occupy
-from support.scripted import OK
-from support.servers import wait_until
+from support.proxy import syn_black_hole
+from support.scripted import OK, Action
+from support.servers import RESP2, wait_until
+from support.topology import SERVICE, Sentinel
 
 pytestmark = pytest.mark.one_python
 
@@ -203,6 +205,85 @@ def test_short_script_locks_high_latency_master(run, servers, make_proxy, delay,
     proxy.delay = delay
     run([*servers[:2], proxy], "assert await Redlock(urls).lock('r', HOUR)", end)
     wait_until(lambda: all(held(servers)), what="the lock on all masters")
+
+
+# -- short timeouts: `make test-timing-oldest-redis-py` repeats these tests --------------------------------------------
+
+SHORT_TIMEOUTS = "socket_timeout=0.1&socket_connect_timeout=0.1"
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("timeouts", ["socket_timeout=0.1", "socket_connect_timeout=0.1", SHORT_TIMEOUTS])
+def test_short_timeouts_limit_each_step_of_connecting(run, masters, make_proxy, make_tls_proxy, authority, timeouts):
+    proxy = make_proxy(make_tls_proxy(masters(1)[0], authority.server))
+    proxy.delay = 0.04
+    url = f"rediss://localhost:{proxy.port}/1?ssl_ca_certs={authority.ca}&{timeouts}"
+    run([proxy], f"assert await Redlock([{url!r}], 1).lock('r', HOUR)")
+
+
+@pytest.mark.timing
+def test_short_timeouts_skip_unresponsive_sentinel(run, masters, kind, scripted):
+    (master,) = masters(1)
+    unresponsive = scripted(lambda _: Action.SILENCE)
+    sentinel = Sentinel(kind, master, None)
+    try:
+        run(
+            [master],
+            "from redis import backoff, retry, sentinel",
+            "timeouts = {'socket_timeout': 0.1, 'socket_connect_timeout': 0.1}",
+            "options = {**timeouts, 'retry': retry.Retry(backoff.NoBackoff(), 0)}",
+            f"addresses = {[(each.host, each.port) for each in (unresponsive, sentinel, sentinel)]}",
+            f"client = sentinel.Sentinel(addresses, sentinel_kwargs=options, **timeouts).master_for({SERVICE!r})",
+            "assert await Redlock([client], 1).lock('r', HOUR)",
+        )
+    finally:
+        sentinel.stop()
+    assert unresponsive.commands
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("options", ["socket_timeout=0.1", SHORT_TIMEOUTS])
+def test_short_timeouts_abandon_lost_handshake(run, scripted, options):
+    server = scripted(lambda command: Action.SILENCE if command.connection == 1 else None)
+    run(
+        [server],
+        f"dlm = Redlock([urls[0] + '?{options}'], 1, 0.01)",
+        "assert any([await dlm.lock(name, HOUR) for name in 'abc'])",
+    )
+
+
+FAILING_ATTEMPTS = """
+import concurrent.futures, logging, os, signal, sys, time
+from redlock import Redlock
+logging.disable()
+url, pid, earlier_calls = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
+dlm = Redlock([url], 5, 0.01)
+with concurrent.futures.ThreadPoolExecutor() as pool:  # leaves idle connections
+    list(pool.map(lambda name: dlm.unlock(dlm.lock(name, 60_000)), range(earlier_calls)))
+os.kill(pid, signal.SIGSTOP)
+start = time.monotonic()
+assert dlm.lock("r", 60_000) is False
+print(time.monotonic() - start)
+os.kill(pid, signal.SIGCONT)
+"""
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("fault", ["frozen", "frozen after use", "frozen in SELECT", "frozen in TLS", "dropping SYNs"])
+def test_short_timeouts_fail_as_fast_as_redlock_py(redlock_py, spawn, fault):
+    server = spawn()
+    with syn_black_hole() as port:
+        url = {
+            "frozen in SELECT": f"{server.url}/1?{'protocol=2&' if RESP2 else ''}",
+            "frozen in TLS": f"{server.url.replace('redis', 'rediss')}?ssl_cert_reqs=none&",
+            "dropping SYNs": f"redis://127.0.0.1:{port}?",
+        }.get(fault, f"{server.url}?")
+        arguments = [url + SHORT_TIMEOUTS, str(server.pid), "50" if fault == "frozen after use" else "0"]
+        theirs, ours = (
+            float(subprocess.check_output([python, "-c", FAILING_ATTEMPTS, *arguments], timeout=120))
+            for python in (redlock_py, sys.executable)
+        )
+    assert ours <= theirs
 
 
 # -- patterns from applications ----------------------------------------------------------------------------------------

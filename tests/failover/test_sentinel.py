@@ -342,6 +342,27 @@ def test_locks_follow_failover_after_master_is_killed(kind):
         watched.stop()
 
 
+@pytest.mark.timing
+def test_short_timeouts_keep_lease_through_failover_of_frozen_master(kind, make_proxy):
+    """A renewal is connecting to the frozen master when the failover begins. The first sentinel never responds."""
+    watched = SentinelGroup(kind)
+    try:
+        old, new = watched.master, watched.replica
+        unresponsive = make_proxy(watched.sentinels[2])
+        unresponsive.mode = Mode.SWALLOW
+        query = "?socket_timeout=0.1&socket_connect_timeout=0.1"
+        dlm = Redlock([sentinel_url(unresponsive, *watched.sentinels[:2], query=query)])
+        with dlm.mutex("r", ttl=7, timeout=HANG_TIMEOUT) as lease:
+            wait_until(lambda: new.get("r"))
+            old.freeze()
+            wait_until(lambda: lease.remaining < 4.3)
+            watched.failover()
+            wait_until(lambda: lease.remaining > 4.3 or lease.lost)
+        assert new.get("r") is None
+    finally:
+        watched.stop()
+
+
 @pytest.mark.slow
 def test_failover_loses_lock_unless_other_masters_hold_it(sentinel_group, masters):
     """Replication is asynchronous, so a promoted replica may lack the key. The test deletes it to cause this."""

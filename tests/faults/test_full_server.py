@@ -48,6 +48,20 @@ def test_lease_is_renewed_and_released(interface, full):
 
 
 @pytest.mark.timing
+@pytest.mark.parametrize("full", ["unresponsive"], indirect=True)
+def test_lease_with_short_timeouts_is_renewed_after_stall(full):
+    """The server counts as hung after the stall, and only the caller's connection can show that it has recovered."""
+    server, url, fill = full
+    dlm = Redlock([f"{url}?socket_timeout=0.05&socket_connect_timeout=0.05"])
+    with dlm.mutex("r", ttl=2, timeout=HANG_TIMEOUT) as lease:
+        fill()
+        server.freeze()
+        wait_until(lambda: dlm.stats().servers[0].timeouts)
+        server.thaw()
+        wait_until(lambda: dlm.stats().extended or lease.lost)
+
+
+@pytest.mark.timing
 def test_waiters_acquire_expired_lock(interface, full):
     server, url, fill = full
     dlm = interface.redlock([url], 30, 0.1)

@@ -122,7 +122,13 @@ impl Effects for World {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    fn connect(&self, address: &Address, _: &Keepalive, _: &Handle) -> BoxFuture<'static, io::Result<Stream>> {
+    fn connect(
+        &self,
+        address: &Address,
+        _: &Keepalive,
+        _: Duration,
+        _: &Handle,
+    ) -> BoxFuture<'static, io::Result<Stream>> {
         let Address::Tcp { port, .. } = *address else { unreachable!("fake masters are identified by TCP port") };
         let mut state = self.state();
         let number = state.connections.len();

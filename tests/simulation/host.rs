@@ -196,7 +196,13 @@ impl Effects for Host {
         Ok(host_waker(self.session, &self.actions))
     }
 
-    fn connect(&self, address: &Address, _: &Keepalive, _: &Handle) -> BoxFuture<'static, io::Result<Stream>> {
+    fn connect(
+        &self,
+        address: &Address,
+        _: &Keepalive,
+        timeout: Duration,
+        handle: &Handle,
+    ) -> BoxFuture<'static, io::Result<Stream>> {
         let Address::Tcp { port, .. } = *address else { unreachable!("all masters are on TCP") };
         let mut actions = lock(&self.actions);
         let conn = actions.connections;
@@ -214,8 +220,10 @@ impl Effects for Host {
         let socket = Arc::new(Mutex::new(socket));
         actions.list.push(Action::Connect { session: self.session, master: port.into(), socket: Arc::clone(&socket) });
         let stream = SimStream { socket, actions: Arc::clone(&self.actions), conn };
+        let handle = handle.clone();
         async move {
-            std::future::poll_fn(|cx| stream.poll_connected(cx)).await?;
+            let connected = std::future::poll_fn(|cx| stream.poll_connected(cx));
+            handle.timeout_while_driven(timeout, connected).await.ok_or(io::ErrorKind::TimedOut)??;
             Ok(Box::new(stream) as Stream)
         }
         .boxed()
