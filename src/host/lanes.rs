@@ -51,6 +51,12 @@ impl ProcessPool {
         self.run_ignoring_limits(None, Duration::ZERO, operation, wait)
     }
 
+    /// Returns whether any call of this pool is waiting in the queue of this lock.
+    #[must_use]
+    pub fn has_waiters(&self, lock_state: &LockState) -> bool {
+        self.contention.has_waiters(&lock_state.resources)
+    }
+
     /// Runs an `operation` that releases a lock.
     ///
     /// If other threads are waiting for the lock, the release runs on the driver so that the next `SET` follows on the
@@ -67,7 +73,7 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        if self.contention.has_waiters(&lock_state.resources)
+        if self.has_waiters(lock_state)
             && let Some(completion) = self.run_on_driver(driver::current(), wake_by, operation.clone(), &mut wait)
         {
             return completion;

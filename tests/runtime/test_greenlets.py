@@ -107,6 +107,31 @@ join(*[spawn(request) for _ in range(400)])
     program(source, servers)
 
 
+@pytest.mark.parametrize(
+    "acquire, call",
+    [
+        ("dlm.lock(number, 60_000)", "dlm.unlock(held)"),
+        ("dlm.lock(number, 60_000)", "dlm.extend(held, 60_000)"),
+        ("take(dlm, number, ttl=60)", "held.release()"),
+        ("take(dlm, number, ttl=60)", "held.extend()"),
+        ("number", "dlm.locked(held)"),
+    ],
+    ids=["unlock", "extend", "release", "extend lease", "locked"],
+)
+def test_burst_of_other_calls_leaves_descriptors_for_requests(program, masters, acquire, call):
+    source = f"""
+import redis, resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+def request(held):
+    with open(os.devnull):
+        {call}
+locks = [{acquire} for number in range(400)]
+redis.Redis.from_url(urls[0]).client_pause(300)  # so that the calls overlap
+join(*[spawn(request, held) for held in locks])
+"""
+    program(source, map(with_long_timeout, masters(1)))
+
+
 def test_waiting_for_lock_yields(program, masters, timed):
     servers = masters(3)
     output = program(
