@@ -162,9 +162,11 @@ impl<'a> Caller<'a> {
         }
         self.check_not_forked()?; // another greenlet may have forked
 
-        // Find out which sources are ready, and wake their tasks.
-        blocking::poll(sources, Duration::ZERO).map_err(std::io::Error::from)?;
-        Ok(())
+        // Find out which sources are ready, and wake their tasks. After a signal, the next wait runs the handler.
+        match blocking::poll(sources, Duration::ZERO) {
+            Ok(_) | Err(Errno::INTR) => Ok(()),
+            Err(error) => Err(std::io::Error::from(error).into()),
+        }
     }
 }
 

@@ -132,6 +132,24 @@ join(*[spawn(request, held) for held in locks])
     program(source, map(with_long_timeout, masters(1)))
 
 
+def test_handled_signals_do_not_interrupt_lock(program, masters):
+    servers = masters(1)
+    occupy(servers, ttl=300_000)
+    source = """
+import itertools
+signals = itertools.count()
+signal.signal(signal.SIGALRM, lambda *_: next(signals))
+signal.setitimer(signal.ITIMER_REAL, 0.0001, 0.0001)
+dlm = Redlock(urls, 20, 0.002)
+try:
+    while next(signals) < 5000:
+        assert dlm.lock("r", 20_000) is False
+finally:
+    signal.setitimer(signal.ITIMER_REAL, 0)
+"""
+    program(source, servers)
+
+
 def test_waiting_for_lock_yields(program, masters, timed):
     servers = masters(3)
     output = program(
