@@ -24,7 +24,7 @@ in_threads_and_asyncio = pytest.mark.parametrize("interface", ["threads", "async
 def count_winners(make_proxy):
     """Return a function that calls `lock(servers)` once per running server, and lets each call win only that one."""
 
-    def count(lock, servers, down=()):
+    def count(lock, servers, failing=()):
         routes = [[make_proxy(server) for server in servers] for _ in servers]
         proxies = [proxy for route in routes for proxy in route]
 
@@ -39,10 +39,12 @@ def count_winners(make_proxy):
 
         allow(0)
         with ThreadPoolExecutor(len(routes)) as pool:
-            calls = [pool.submit(lock, [with_long_timeout(each) for each in [*route, *down]]) for route in routes]
+            calls = [pool.submit(lock, [with_long_timeout(each) for each in [*route, *failing]]) for route in routes]
             wait_until(lambda: all(proxy.sets for proxy in proxies), HANG_TIMEOUT)
             for zone, route in enumerate(routes):
                 route[zone].allowed_sets = 1
+                for distant in route[:zone] + route[zone + 1 :]:  # so that every parallel round splits the votes
+                    distant.delay = distant.delay_requests = 0.03
             wait_until(lambda: all(held(servers)))
             assert len(set(held(servers))) == len(servers)
             allow(1)
@@ -64,6 +66,13 @@ def test_single_attempt_has_one_winner(interface, masters, count_winners, runnin
         return interface.manager(route, 1).lock("r", TTL)
 
     assert count_winners(lock, servers[:running], servers[running:]) == 1
+
+
+@in_threads_and_asyncio
+def test_single_attempt_has_one_winner_if_server_is_out_of_memory(interface, servers, count_winners):
+    *running, full = servers  # the last of three servers settles the splits of "r"
+    full.admin.config_set("maxmemory", 1)
+    assert count_winners(lambda route: interface.manager(route, 1).lock("r", TTL), running, [full]) == 1
 
 
 @in_threads_and_asyncio
