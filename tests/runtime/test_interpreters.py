@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import sys
 import sysconfig
 import threading
@@ -15,7 +16,7 @@ import pytest
 
 from redlock import Lock
 from redlock._redlock import close_unused
-from support.locks import TTL, amanager, held, manager, nothing_left
+from support.locks import TTL, amanager, held, manager, nothing_left, with_long_timeout
 from support.programs import Program, run
 from support.servers import wait_until
 
@@ -254,6 +255,29 @@ def test_subinterpreter_works_or_raises_import_error(masters, used):
     assert set(output) - {"main True"} in ({"works"}, {"ImportError"})
     assert output[-1] == "main True"
     nothing_left(servers)
+
+
+@pytest.mark.parametrize("is_subinterpreter", [False, True])
+def test_first_renewed_lease_in_subinterpreter_logs_warning(masters, is_subinterpreter):
+    """`run_in_subinterp` creates the same kind of interpreter as mod_wsgi."""
+    pytest.importorskip("_testcapi")
+    (server,) = masters(1)
+    code = f"""if True:
+        import logging, os, sys, redlock
+        logging.basicConfig(stream=sys.stdout, format="%(levelname)s %(message)s")
+        dlm = redlock.Redlock([{with_long_timeout(server).url!r}])
+        dlm.unlock(dlm.lock("r", 20_000))
+        for renew in False, True, True:
+            print("renew", renew, flush=True)
+            with dlm.mutex("r", renew=renew):
+                pass
+        os._exit(0)  # destroying the interpreter could crash
+    """
+    runner = "_testcapi.run_in_subinterp" if is_subinterpreter else "exec"
+    lines = run(f"import _testcapi; {runner}({code!r})", prelude="").splitlines()
+    if is_subinterpreter:
+        assert re.fullmatch("WARNING .*WSGIApplicationGroup %{GLOBAL}.*", lines.pop(2))
+    assert lines == ["renew False", "renew True", "renew True"]
 
 
 # -- without the GIL ---------------------------------------------------------------------------------------------------
