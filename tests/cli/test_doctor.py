@@ -41,6 +41,13 @@ def name(server):
     return f"127.0.0.1:{server.port}/0"
 
 
+def test_unix_socket_is_supported(spawn, doctor, tmp_path_factory):
+    path = tmp_path_factory.mktemp("unix") / "s"  # `tmp_path` can exceed the length limit for a socket
+    spawn("--unixsocket", str(path))
+    _, found = doctor(f"unix://{path}")
+    assert [check for check, level, _ in found if level == "error"] == []
+
+
 @pytest.mark.all_server_kinds
 def test_healthy_servers_pass(masters, kind, doctor):
     servers = masters(3)

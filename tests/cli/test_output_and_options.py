@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import redis
 
 from redlock.cli import durations, output, parser
 from redlock.cli.checks import CHECKS
@@ -333,9 +334,12 @@ def test_subcommands_never_print_password(spawn, words, state):
     if state == "down":
         server.kill()
     port = "port" if state == "bad" else server.port
-    url = f"redis://default:{CANARY}@127.0.0.1:{port}?protocol=3"
+    has_resp3 = redis.VERSION >= (5,)
+    query = "?protocol=3" if has_resp3 else ""
+    url = f"redis://default:{CANARY}@127.0.0.1:{port}{query}"
     code, out, err = run_cli(*words, env={"REDLOCK_URLS": url})
-    assert (code == 2) == (state == "bad" or (words == ["doctor"] and state != "right"))
+    can_connect = state == "right" or (state == "no hello" and not has_resp3)
+    assert (code == 2) == (state == "bad" or (words == ["doctor"] and not can_connect))
     assert "Traceback" not in err
     assert CANARY not in out + err
 

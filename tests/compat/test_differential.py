@@ -445,7 +445,8 @@ def test_proxy_that_requires_auth_first(compare, scripted):
         return b"-ERR unknown command\r\n" if command.name in {"HELLO", "CLIENT"} else None
 
     program = """
-options = "" if hasattr(Redlock, "mutex") else "?protocol=2"  # the default before redis-py 8
+import redis
+options = "" if hasattr(Redlock, "mutex") or redis.VERSION < (8,) else "?protocol=2"  # the default before redis-py 8
 for password in ("right", "wrong"):
     dlm = Redlock([f"redis://:{password}@127.0.0.1:{ports[0]}{options}"], 1, 0.001)
     results[password] = bool(lock := dlm.lock("r", 60_000))

@@ -11,6 +11,7 @@ import redis
 from redis.sentinel import Sentinel as RedisPySentinel
 
 from redlock import Lock, QuorumUnavailable, Redlock
+from support.clients import needs_option
 from support.interface import Interface
 from support.locks import HANG_TIMEOUT, TTL, held, manager
 from support.proxy import Mode
@@ -221,6 +222,7 @@ def test_master_credentials_are_not_sent_to_sentinels(fake_sentinel, masters):
 # -- sentinels: the URL ------------------------------------------------------------------------------------------------
 
 
+@needs_option("protocol")
 def test_url_accepts_redis_py_options(fake_sentinel, spawn):
     server = spawn(password="secret")
     sentinel = fake_sentinel(server)

@@ -149,6 +149,18 @@ def test_close_leaves_caller_clients_open(servers, client_class):
         assert mine.client_id() == before
 
 
+def test_aclose_disconnects_fallback_client(masters):
+    async def main():
+        async with AsyncRedlock([f"{server.url}?encoding=latin-1"]) as adlm:
+            assert await adlm.lock("r", TTL)
+            clients = list(adlm._redlock_clients.values())  # otherwise garbage collection would disconnect them
+            assert clients
+        await asyncio.to_thread(disconnected, [server])
+
+    (server,) = masters(1)
+    asyncio.run(main())
+
+
 @pytest.mark.slow
 @pytest.mark.linux("/proc")
 @pytest.mark.parametrize("closes", [False, True])

@@ -13,6 +13,7 @@ import redis
 import redis.asyncio
 
 from redlock import AsyncRedlock, Redlock
+from support.clients import needs_option
 from support.locks import TTL, nothing_left
 from support.servers import wait_until
 
@@ -113,6 +114,7 @@ def test_limit_is_shared_across_guard_settings(spawn, make_proxy):
         in_threads(2, lambda number: [lock_often(managers[number], f"m{number}") for _ in range(3)])
 
 
+@needs_option("credential_provider")
 def test_limit_is_shared_with_credential_provider(proxy):
     provider = redis.UsernamePasswordCredentialProvider("default", "any")
     client = redis.Redis(proxy.host, proxy.port, max_connections=4, credential_provider=provider)

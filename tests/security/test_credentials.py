@@ -18,6 +18,8 @@ from support.locks import TTL, held, is_native, nothing_left, warm
 from support.loops import run as run_in_loop
 from support.servers import wait_until
 
+pytest.importorskip("redis.credentials", reason="this redis-py has no credential providers")
+
 USER = "worker"
 
 

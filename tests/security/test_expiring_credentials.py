@@ -12,14 +12,16 @@ import redis
 import redis.asyncio
 
 from redlock import AsyncRedlock, Redlock
+from support.clients import needs_option
 from support.locks import TTL, TTL_SECONDS, nothing_left, occupy, take
 from support.loops import run
 from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
 
+CredentialProvider = getattr(redis, "CredentialProvider", object)  # redis-py 4.3 has none
 needs_async_providers = pytest.mark.skipif(
-    not hasattr(redis.CredentialProvider, "get_credentials_async"), reason="this redis-py has no async providers"
+    not hasattr(CredentialProvider, "get_credentials_async"), reason="this redis-py has no async providers"
 )
 
 
@@ -36,7 +38,7 @@ def rotate(server, password):
     server.admin.client_kill_filter(user="app")
 
 
-class AsyncOnly(redis.CredentialProvider):
+class AsyncOnly(CredentialProvider):
     def __init__(self):
         self.loop, self.password = asyncio.get_running_loop(), "first"
 
@@ -166,6 +168,7 @@ def test_waiter_survives_rejected_token(interface, server, caplog):
         standby.result().release()
 
 
+@needs_option("credential_provider")
 def test_expired_token_triggers_reconnect(scripted):
     replies = [b"-NOAUTH the token has expired\r\n"]
     proxy = scripted(lambda command: replies.pop() if replies and command.name == "SET" else None)

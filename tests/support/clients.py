@@ -42,5 +42,7 @@ class AsyncCustomClient(_OverridesSet, redis.asyncio.Redis):  # type: ignore[mis
 def custom_client(place: HasUrl, *, is_async: bool, **options: Any) -> Any:
     """A custom client without retries. By default, redis-py retries for many seconds."""
     if is_async:
-        return AsyncCustomClient.from_url(place.url, retry=AsyncRetry(NoBackoff(), 0), **options)
+        client = AsyncCustomClient.from_url(place.url, retry=AsyncRetry(NoBackoff(), 0), **options)
+        client.auto_close_connection_pool = True  # redis-py 4 would leave the pool open on `close`
+        return client
     return CustomClient.from_url(place.url, retry=Retry(NoBackoff(), 0), **options)

@@ -107,7 +107,7 @@ class Interface:
     def close(self) -> None:
         """Close all managers and clients. Errors that reached only the loop's exception handler fail the test."""
         for each in [*self._managers, *self._clients]:
-            close = getattr(each, "aclose", None) or each.close  # the clients of redis-py 5.0.0 have no aclose
+            close = getattr(each, "aclose", None) or each.close  # clients have no aclose before redis-py 5.0.1
             self._loop.run(close()) if self.is_async else close()
         self._loop.stop()
         assert self._errors == [], self._errors

@@ -40,5 +40,5 @@ def test_wheel_metadata(wheel):
         metadata = Parser().parsestr(opened.read(name).decode())
     assert (metadata["Name"], metadata["Version"]) == ("redlock-rs", redlock.__version__)
     assert metadata["Requires-Python"] == ">=3.10"
-    assert "redis>=5.0" in metadata.get_all("Requires-Dist")
+    assert "redis>=4.3.4" in metadata.get_all("Requires-Dist")
     assert metadata["License-Expression"] == "MIT"

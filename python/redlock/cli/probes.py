@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from redis.backoff import NoBackoff
-from redis.connection import AbstractConnection
 from redis.retry import Retry
 
 from redlock._clients.redis_py.clients import create_client, create_clients
+from redlock._clients.redis_py.module import base_connection_class
 from redlock._core.checks import parameters_of
 from redlock.cli.servers import validate_urls
 
@@ -32,6 +32,8 @@ def create_probes(given: list[str], timeout: float) -> list[Any]:
         settings = each.connection_pool.connection_kwargs
         for name in ("socket_timeout", "socket_connect_timeout"):
             settings[name] = min(settings.get(name) or timeout, timeout)
+        if "path" in settings:  # a Unix socket connects or fails immediately, and redis-py 4.5 rejects this timeout
+            del settings["socket_connect_timeout"]
         settings.update(_quiet_settings())
     return clients
 
@@ -39,7 +41,7 @@ def create_probes(given: list[str], timeout: float) -> list[Any]:
 def _quiet_settings() -> dict[str, Any]:
     """Return the connection settings that disable retries, CLIENT SETINFO and maintenance notifications."""
     # These settings vary by redis-py version. In newer ones, `driver_info` replaces `lib_name` and `lib_version`.
-    known = parameters_of(AbstractConnection.__init__)
+    known = parameters_of(base_connection_class().__init__)
     names = ["driver_info"] if "driver_info" in known else ["lib_name", "lib_version"]
     names += ["maint_notifications_config", "maint_notifications_pool_handler"]
     settings: dict[str, Any] = dict.fromkeys(name for name in names if name in known)

@@ -19,7 +19,7 @@ from redlock._clients.redis_py.introspection import (
     is_unbound,
 )
 from redlock._clients.redis_py.logins import SharedProvider
-from redlock._clients.redis_py.module import imported_redis
+from redlock._clients.redis_py.module import base_connection_class
 from redlock._clients.redis_py.redaction import call_with_redacted_errors, secrets_of
 from redlock._clients.redis_py.settings import (
     LOCAL_SETTINGS,
@@ -127,6 +127,8 @@ def _create_connection(client: Any) -> Connection:
     # An asyncio connection stores its settings under other names, so use the synchronous class of the same name.
     sync_module = sys.modules[connection_class.__module__.replace(".asyncio", "")]
     sync_class = getattr(sync_module, connection_class.__name__)
+    if "path" in settings and not hasattr(sync_class(), "socket_connect_timeout"):
+        settings.pop("socket_connect_timeout", None)  # before redis-py 4.6, only the asyncio class accepts it
     return sync_class(**{name: settings[name] for name in settings.keys() & SUPPORTED_SETTINGS})
 
 
@@ -156,7 +158,7 @@ def _native_endpoint(client: Any, connection: Connection, *, has_fallback: bool)
     if username and not password:
         password = ""  # as redis-py sends it
 
-    provider = connection.credential_provider
+    provider = _provider_of(connection)
     if provider:
         provider = SharedProvider.of(provider)
         credentials = functools.partial(_fetch_login, provider.get_credentials)
@@ -186,6 +188,10 @@ def _native_endpoint(client: Any, connection: Connection, *, has_fallback: bool)
         tls=tls,
         max_connections=_max_connections(client),
     )
+
+
+def _provider_of(connection: Connection) -> Any:
+    return getattr(connection, "credential_provider", None)  # redis-py 4.3 has none
 
 
 def _address_arguments(client: Any, connection: Connection) -> dict[str, Any]:
@@ -240,7 +246,7 @@ def _sentinel_arguments(pool: Any, master: Connection) -> dict[str, Any]:
     sentinels = [_create_connection(client) for client in manager.sentinels]
     logins = {(_setting_as_text(each.username), _setting_as_text(each.password)) for each in sentinels}
     are_uniform = len(logins) == 1 and all(
-        not each.credential_provider and tls_settings(each) == tls_settings(master) for each in sentinels
+        not _provider_of(each) and tls_settings(each) == tls_settings(master) for each in sentinels
     )
     if not are_uniform:
         raise NotNativeError("unsupported setting sentinel_kwargs", is_setting=True)
@@ -273,8 +279,8 @@ def _has_chosen_protocol(client: Any, connection: Connection) -> bool:
 
 def _chosen_timeout(name: str, connection: Connection) -> float | None:
     """Return a timeout if the caller set one. redis-py 8's default of five seconds counts as unset."""
-    value: float | None = getattr(connection, name)
-    return None if value == _argument_default(imported_redis().connection.AbstractConnection, name) else value
+    value: float | None = getattr(connection, name, None)  # before redis-py 4.6, Unix sockets have no connect timeout
+    return None if value == _argument_default(base_connection_class(), name) else value
 
 
 @functools.cache

@@ -19,6 +19,17 @@ def imported_redis() -> Any:
     return import_module("redis") if is_mock_module(redis) else redis
 
 
+def imported_asyncio() -> Any:
+    """Return the ``redis.asyncio`` module, which redis-py 4 does not import by itself."""
+    return getattr(imported_redis(), "asyncio", None) or import_module("redis.asyncio")
+
+
+def base_connection_class() -> Any:
+    """Return the base class of redis-py's connections. redis-py 4.4 has no ``AbstractConnection``."""
+    module = imported_redis().connection
+    return getattr(module, "AbstractConnection", None) or module.Connection
+
+
 def patchable_redis() -> Any:
     """Return the replacement that a test has assigned to ``redlock.redis``, or else :func:`imported_redis`."""
     return getattr(sys.modules.get("redlock"), "__dict__", {}).get("redis") or imported_redis()

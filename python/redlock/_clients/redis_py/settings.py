@@ -5,6 +5,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from redlock._clients.delegation import Delegation
 from redlock._clients.redis_py.introspection import is_async_client, is_library_class, is_library_instance
+from redlock._clients.redis_py.module import imported_asyncio
 from redlock._core.types import Snapshot, SnapshotEntry
 
 Connection: TypeAlias = Any  # redis-py's attributes vary between versions
@@ -81,12 +82,13 @@ def connection_settings(client: Any) -> ConnectionSettings:
 
 
 def _cluster_connection_settings(client: Any, nodes: Any) -> ConnectionSettings:
-    if nodes.address_remap or getattr(client, "user_on_connect_func", None):
+    # redis-py 4.4 has no `address_remap`.
+    if getattr(nodes, "address_remap", None) or getattr(client, "user_on_connect_func", None):
         raise NotNativeError("unsupported setting address_remap or redis_connect_func", is_setting=True)
 
     if is_async_client(client):
         kwargs = dict(client.connection_kwargs)
-        connection_class = kwargs.pop("connection_class")
+        connection_class = kwargs.pop("connection_class", None) or imported_asyncio().Connection  # redis-py 4.3
     else:
         connection_class, kwargs = connection_settings(default_node_client(nodes))
 
