@@ -664,6 +664,20 @@ def test_sentinel_and_cluster_clients_get_native_connections(sentinel_group, clu
         of_cluster.close()
 
 
+@pytest.mark.parametrize("library", [redis, redis.asyncio], ids=["threads", "asyncio"])
+def test_sentinel_and_cluster_hosts_may_be_bytes(sentinel_group, cluster, library):
+    is_async = library is redis.asyncio
+    sentinel = library.Sentinel([(host.encode(), port) for host, port in sentinel_group.places])
+    of_cluster = library.RedisCluster(host=cluster.nodes[0].host.encode(), port=cluster.nodes[0].port)
+    dlm = (AsyncRedlock if is_async else Redlock)([sentinel.master_for(SERVICE), of_cluster])
+    assert is_native(dlm)
+    lock = run(dlm.lock("r", TTL)) if is_async else dlm.lock("r", TTL)
+    assert [sentinel_group.master.get("r"), cluster.get("r")] == [lock.key] * 2
+    dlm._redlock_route().server_set.update_seeds()  # as after an outage
+    if not is_async:
+        of_cluster.close()
+
+
 def test_cluster_client_skips_dead_startup_node(cluster):
     places = [("127.0.0.1", 1), (cluster.nodes[0].host, cluster.nodes[0].port)]
     client = redis.asyncio.RedisCluster(startup_nodes=[redis.asyncio.cluster.ClusterNode(*each) for each in places])

@@ -1,6 +1,7 @@
 """Derives an engine endpoint from a redis-py client, or the reason why the engine cannot replace the client."""
 
 import functools
+import os
 import re
 import socket
 import sys
@@ -77,7 +78,7 @@ def _lacks_address(settings: object) -> bool:
     """Return whether the host or the port is a placeholder, as from an unset environment variable."""
     if not isinstance(settings, dict):
         return False
-    return settings.get("host") == "" or bool(_UNSET_PORT.fullmatch(str(settings.get("port", 6379))))
+    return _decoded(settings.get("host")) == "" or bool(_UNSET_PORT.fullmatch(str(settings.get("port", 6379))))
 
 
 def delegated_endpoint(client: object) -> Endpoint:
@@ -99,7 +100,8 @@ def name_of(client: object) -> str:
         return type(client).__qualname__
     if hasattr(pool, "service_name"):
         return f"sentinel({pool.service_name})/{settings.get('db') or 0}"
-    address = settings.get("path") or f"{settings.get('host', 'localhost')}:{settings.get('port', 6379)}"
+    host = _decoded(settings.get("host", "localhost"))
+    address = _decoded(settings.get("path")) or f"{host}:{settings.get('port', 6379)}"
     return f"{address}/{settings.get('db') or 0}"
 
 
@@ -197,7 +199,7 @@ def _provider_of(connection: Connection) -> Any:
 def _address_arguments(client: Any, connection: Connection) -> dict[str, Any]:
     """Return the endpoint arguments that say where to connect and, for TCP, how to use keepalive."""
     if hasattr(connection, "path"):
-        return {"path": connection.path}
+        return {"path": _decoded(connection.path)}
 
     keepalive = _keepalive_arguments(connection)
     if nodes := getattr(client, "nodes_manager", None):
@@ -205,8 +207,14 @@ def _address_arguments(client: Any, connection: Connection) -> dict[str, Any]:
     elif hasattr(client.connection_pool, "sentinel_manager"):
         address = _sentinel_arguments(client.connection_pool, connection)
     else:
-        address = {"host": "localhost" if connection.host is None else connection.host, "port": connection.port}
+        host = "localhost" if connection.host is None else _decoded(connection.host)
+        address = {"host": host, "port": connection.port}
     return address | keepalive
+
+
+def _decoded(address: Any) -> Any:
+    """Return a host or a socket path as text. Sockets also accept bytes."""
+    return os.fsdecode(address) if isinstance(address, bytes) else address
 
 
 def _keepalive_arguments(connection: Connection) -> dict[str, Any]:
@@ -230,7 +238,9 @@ class _ClusterNode(NamedTuple):
 def _cluster_arguments(nodes: Any) -> dict[str, Any]:
     """Return the endpoint arguments for a cluster: one node as the address, and the other known nodes as seeds."""
     known = (nodes.startup_nodes | nodes.nodes_cache).values()
-    first, *others = sorted(_ClusterNode(node.server_type == "replica", node.host, int(node.port)) for node in known)
+    first, *others = sorted(
+        _ClusterNode(node.server_type == "replica", _decoded(node.host), int(node.port)) for node in known
+    )
     return {"host": first.host, "port": first.port, "seeds": [(node.host, node.port) for node in others]}
 
 
@@ -254,7 +264,7 @@ def _sentinel_arguments(pool: Any, master: Connection) -> dict[str, Any]:
     username, password = logins.pop()
     return {
         "service": pool.service_name,
-        "sentinels": [(each.host, each.port) for each in sentinels],
+        "sentinels": [(_decoded(each.host), each.port) for each in sentinels],
         "sentinel_username": username,
         "sentinel_password": password,
     }
