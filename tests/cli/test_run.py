@@ -16,6 +16,7 @@ import sys
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -327,6 +328,30 @@ def test_shared_admits_readers_until_writer_waits(masters, run):
     assert writer.wait(HANG_TIMEOUT) == 0
     nothing_left(servers)
     assert run(*words, "--shared", "--fencing", "r", "--", "true")[0] == 2
+
+
+def with_custom_clients(servers):
+    """Return these servers with URLs that have no native connection, because of an unsupported setting."""
+    return [SimpleNamespace(url=f"{server.url}?encoding=latin-1") for server in servers]
+
+
+def test_custom_client_runs_under_mutex_that_honors_read_locks(masters):
+    servers = masters(1)
+    custom = with_custom_clients(servers)
+    with manager(servers).rwlock("r").read:
+        assert run_cli(*urls(custom), "run", "r", "--", "true")[0] == 75
+    with Run(custom, "echo $REDLOCK_KEY; read line") as run:
+        assert [run.hear().encode()] == held(servers)
+        assert run_cli(*urls(servers), "run", "--shared", "r", "--", "true")[0] == 75
+        run.say()
+        assert run.finish() == (0, "", "")
+    nothing_left(servers)
+
+
+def test_shared_with_custom_client_is_usage_error(masters):
+    code, out, err = run_cli(*urls(with_custom_clients(masters(1))), "run", "--shared", "r", "--", "echo", "ran")
+    assert (code, out) == (2, "")
+    assert re.fullmatch(r"error: --shared requires native connections, .*\n", err)
 
 
 @pytest.mark.slow

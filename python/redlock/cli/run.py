@@ -93,7 +93,7 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, on_lost
 def _acquire_within(
     timeout: float | None, manager: Redlock, options: argparse.Namespace, on_lost: Callable[[], None]
 ) -> Lease:
-    """Acquire a permit, a read lock or a write lock, depending on the options."""
+    """Acquire a permit, a read lock, a write lock or a mutex, depending on the options and the clients."""
     name = servers.lock_name(options)
     lock_options: dict[str, Any] = {
         "ttl": timedelta(milliseconds=options.ttl),
@@ -106,11 +106,15 @@ def _acquire_within(
     }
     if options.permits > 1:
         return _acquire_permit(manager.semaphore(name, options.permits, **lock_options))
-    rwlock = manager.rwlock(name, **lock_options)
+    has_custom_client = bool(manager._redlock_route().server_set.delegated)
     if options.shared:
-        return _acquire_permit(rwlock.read)
-    rwlock.write.acquire()
-    return cast("Lease", rwlock.write.lease)
+        if has_custom_client:
+            raise ValueError("--shared requires native connections, but a URL has an unsupported option")
+        return _acquire_permit(manager.rwlock(name, **lock_options).read)
+    # A mutex also excludes readers. Unlike a write lock, it does not block new ones while waiting.
+    mutex = manager.mutex(name, **lock_options) if has_custom_client else manager.rwlock(name, **lock_options).write
+    mutex.acquire()
+    return cast("Lease", mutex.lease)
 
 
 def _acquire_permit(semaphore: Semaphore) -> Lease:
