@@ -22,6 +22,7 @@ use redlock::engine::request::{Held, Request, Retry, Target};
 use redlock::engine::{Session, SessionContext};
 use redlock::master::endpoint::{Address, Endpoint};
 use redlock::master::health::{EventLog, Health};
+use redlock::master::quarantine::Guards;
 use redlock::quorum::majority;
 use redlock::wire::script::{Grant, UnlockScript};
 use tokio::sync::oneshot;
@@ -112,22 +113,22 @@ impl Background for Absent {
 
 impl<'a> Harness<'a> {
     fn new(masters: usize, steps: &'a [Step]) -> Self {
-        Self::awaiting(masters, steps, Arc::default())
+        Self::awaiting(masters, steps, Arc::default(), &Arc::default())
     }
 
     /// Creates a harness that does no background work after a call returns.
     fn unfinished(masters: usize) -> Self {
-        Self::awaiting(masters, &[], Arc::new(RepairQueue::new(Box::new(Absent))))
+        Self::awaiting(masters, &[], Arc::new(RepairQueue::new(Box::new(Absent))), &Arc::default())
     }
 
-    fn awaiting(masters: usize, steps: &'a [Step], repair_queue: Arc<RepairQueue>) -> Self {
+    fn awaiting(masters: usize, steps: &'a [Step], repair_queue: Arc<RepairQueue>, guards: &Arc<Guards>) -> Self {
         let world = World::new(7);
         let event_log = Arc::new(EventLog::default());
         let endpoints: Vec<_> = (0..masters)
             .map(|number| {
                 let port = u16::try_from(number).unwrap_or_default();
                 let endpoint = Arc::new(Endpoint::new(Address::Tcp { host: "made-up".into(), port }));
-                let health = Arc::new(Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::default()));
+                let health = Arc::new(Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(guards)));
                 (endpoint, health)
             })
             .collect();
@@ -250,6 +251,9 @@ mod order;
 
 #[cfg(test)]
 mod dialogs;
+
+#[cfg(test)]
+mod safety;
 
 /// Whether a command is part of the connection handshake.
 fn is_handshake(command: &Command) -> bool {

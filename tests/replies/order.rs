@@ -149,7 +149,7 @@ impl Background for Noted {
 #[test]
 fn contended_lock_queues_no_repair() {
     let noted = Noted::default();
-    let mut harness = Harness::awaiting(3, &[], Arc::new(RepairQueue::new(Box::new(noted.clone()))));
+    let mut harness = Harness::awaiting(3, &[], Arc::new(RepairQueue::new(Box::new(noted.clone()))), &Arc::default());
     let request = Request { retry: Retry::Never, ..harness.request() };
     let (_keep, cancel) = oneshot::channel();
     let mut result = harness.session.start(|masters| async move { acquire(&masters, &request, cancel.fuse()).await });
