@@ -7,7 +7,7 @@ import contextlib
 
 import pytest
 
-from redlock import AsyncRedlock, CannotObtainLock, LockContended, QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock
 from support.command import run_cli
 from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, atake, occupy, take
 from support.proxy import Mode
@@ -45,6 +45,18 @@ def test_grant_requires_replica_ack(pair, interface, fencing):
         dlm.mutex("b", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False).acquire()
     mutex.release()
     assert master.admin.mget("a", "b") == [None, None]
+
+
+def test_extension_requires_replica_ack(pair, interface):
+    master, replica = pair
+    dlm = interface.manager([master], retry_count=50, min_replicas=1)
+    lock = dlm.lock("a", 5 * TTL)
+    lease = take(dlm, "b", ttl=5 * TTL_SECONDS, timeout=HANG_TIMEOUT, renew=False)
+    replica.freeze()
+    assert dlm.extend(lock, 10 * TTL) is False
+    with pytest.raises(LockLost):
+        lease.extend(10 * TTL_SECONDS)
+    assert 0 < lease.remaining < 5 * TTL_SECONDS
 
 
 def test_contention_is_reported_without_replica(spawn):

@@ -81,6 +81,23 @@ def test_extend_sets_remaining_time(servers, dlm):
         wait_until(lambda: all(TTL / 2 < server.admin.pttl("r") <= TTL for server in servers))
 
 
+def test_extension_allows_for_drift_of_its_own_ttl(dlm):
+    dlm.clock_drift_factor = 0.25
+    lease = take(dlm, ttl=TTL_SECONDS, renew=False)
+    lease.extend(LONG)
+    assert TTL_SECONDS < lease.remaining < 0.75 * LONG
+    assert TTL < dlm.extend(dlm.lock("s", TTL), LONG * 1000).validity < 0.75 * LONG * 1000
+
+
+def test_extension_needs_configured_quorum(servers, dlm):
+    dlm.quorum = 3
+    lock, lease = dlm.lock("s", TTL), take(dlm, ttl=TTL_SECONDS, renew=False)
+    flush(servers[:1])
+    assert dlm.extend(lock, TTL) is False
+    with pytest.raises(LockLost):
+        lease.extend()
+
+
 def test_extend_after_key_deletion_raises(servers, dlm):
     with pytest.raises(LockLost) as at_the_end, dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         flush(servers)

@@ -214,6 +214,33 @@ def test_short_read_does_not_shorten_long_read(client):
         assert not can_write(client())
 
 
+def remaining_by_reader(client):
+    """Return each reader's remaining time on the servers, in minutes, in ascending order."""
+    return sorted(round(holder.remaining / 60) for holder in client().status("r").holders)
+
+
+@pytest.mark.parametrize("others", [[], [2], [30]], ids=["alone", "shorter reader", "longer reader"])
+def test_read_extension_lengthens_only_its_own_deadline(client, others):
+    readers = [client().rwlock("r", ttl=60 * minutes, renew=False).read.acquire() for minutes in [10, *others]]
+    readers[0].extend(60)
+    assert remaining_by_reader(client) == sorted([10, *others])
+    readers[0].extend(1200)
+    assert remaining_by_reader(client) == sorted([20, *others])
+    for reader in readers:
+        reader.release()
+
+
+@pytest.mark.parametrize("successor", [None, "read", "write"])
+def test_read_extension_does_not_revive_deleted_lock(client, successor):
+    lease = client().rwlock("r", renew=False).read.acquire()
+    client().force_release("r")
+    with getattr(client().rwlock("r"), successor) if successor else contextlib.nullcontext():
+        with pytest.raises(LockLost):
+            lease.extend()
+        assert client().locked("r") == bool(successor)
+    assert can_write(client())
+
+
 @pytest.mark.timing
 def test_dead_reader_expires_while_another_renews(client):
     """Redisson 7098, and DistributedLock."""
