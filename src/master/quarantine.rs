@@ -236,6 +236,16 @@ mod tests {
     }
 
     #[test]
+    fn quarantine_of_most_recent_event_applies() {
+        let mut history = MasterHistory::default();
+        history.check_server(&server("a", 0, false), at(1000));
+        history.check_server(&server("b", 5, false), at(2000));
+        assert!(history.quarantine(&guards(10_000), at(2005)).is_some(), "the second restart was at 1995");
+        history.start_quarantine(QuarantineReason::Replaced, Duration::from_secs(100), at(2001));
+        assert!(history.quarantine(&guards(10_000), at(2005)).is_some(), "an older event must not end the quarantine");
+    }
+
+    #[test]
     fn longer_ttl_extends_quarantine() {
         let guards = guards(1000);
         let mut history = MasterHistory::default();

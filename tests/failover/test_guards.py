@@ -10,7 +10,8 @@ import pytest
 
 from redlock import QuorumUnavailable, Redlock
 from redlock._redlock import close_unused
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, assert_refused, held, take
+from support.background import free_port
+from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, assert_refused, held, take, with_long_timeout
 from support.servers import wait_until
 from support.topology import replicate
 
@@ -105,6 +106,20 @@ def test_appendfsync_always_skips_quarantine(spawn):
     assert dlm.lock("other", TTL)
 
 
+@pytest.mark.parametrize("renew", [False, True])
+def test_extension_does_not_backfill_quarantined_master(spawn, renew):
+    """Such a copy would count in later extensions, although the master may have forgotten another holder."""
+    quarantined, *durable = [spawn(aof=index > 0) for index in range(5)]
+    lease = take(guarded([quarantined, *durable], 600), ttl=6 if renew else TTL_SECONDS, renew=renew)
+    wait_until(lambda: all(held(durable)))
+    durable[-1].admin.delete("r")
+    if not renew:
+        lease.extend()
+    wait_until(lambda: all(held(durable)), what="the backfill")
+    assert held([quarantined]) == [None]
+    lease.release()
+
+
 def test_appendfsync_everysec_is_quarantined(spawn):
     server = spawn(aof=True)
     server.admin.config_set("appendfsync", "everysec")
@@ -144,6 +159,16 @@ def test_new_processes_share_failover_time(spawn):
         wait_until(functools.partial(lock_in_new_process, new.url, name), what="a vote")
         assert time.monotonic() - begin > 1.5
         old, new = new, old
+
+
+@pytest.mark.parametrize("is_current", [True, False], ids=["this failover", "earlier failover"])
+def test_marker_dates_only_its_own_failover(spawn, is_current):
+    server = spawn(aof=True)
+    server.admin.replicaof(server.host, str(free_port()))
+    server.admin.replicaof("NO", "ONE")
+    marked_id = server.admin.info("replication")["master_replid"] if is_current else "f" * 40
+    server.admin.set("redlock::failover", marked_id, ex=86_400)  # a new marker lasts ten years, so this one is old
+    assert bool(guarded([with_long_timeout(server)], 3600).lock("r", TTL)) == is_current
 
 
 def forward(server, command):
