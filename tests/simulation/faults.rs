@@ -57,14 +57,24 @@ pub enum ViolatedAssumption {
     DataLoss,
     /// Masters restart without their data, but only after the longest TTL.
     DataLossWithDelayedRestart,
-    /// Masters restart immediately without their data, but clients use `restart_guard`.
+    /// Masters restart immediately without their data, but clients set `restart_guard` to the longest TTL. Half of these
+    /// runs also have random faults.
     DataLossWithRestartGuard,
+    /// The same with `restart_guard=True`, which learns the longest TTL from the calls of its own process. There is
+    /// only one client, whose callers extend their locks to longer TTLs.
+    DataLossWithLearningGuard,
     /// A master's clock jumps forward by an hour.
     ClockJumps,
     /// A client's clock is 5 % slow, which is more than the drift allows for.
     SlowClock,
     /// A client is paused between checking its lock and acting.
     PauseAfterCheck,
+}
+
+impl ViolatedAssumption {
+    pub const fn has_restart_guard(self) -> bool {
+        matches!(self, Self::DataLossWithRestartGuard | Self::DataLossWithLearningGuard)
+    }
 }
 
 /// The maximum time for which the host waits before reading the clock again.
@@ -116,18 +126,28 @@ impl Plan {
         self.operations *= 3;
     }
 
-    /// Violates one assumption repeatedly, with no other faults.
+    /// Violates one assumption repeatedly. Only the runs with a restart guard can have other faults.
     pub fn violate_assumption(&mut self, assumption: ViolatedAssumption, random: &mut StdRng) {
         self.violated_assumption = Some(assumption);
         self.ttl_ms = self.ttl_ms.max(500);
         self.end = 10 * SECOND;
+        if assumption == ViolatedAssumption::DataLossWithLearningGuard {
+            self.use_one_client_with_long_extensions(random);
+        }
+        if assumption.has_restart_guard() && random.random_bool(0.5) {
+            self.draw_faults(random);
+            // Once a master has lost its fence, the order of tokens depends on the wall clocks.
+            self.faults.retain(|(_, fault)| !matches!(fault, Fault::SetWallClock { .. }));
+        }
         let ttl = self.ttl_ms * MS;
         for _ in 0..8 {
             let master = random.random_range(0..self.masters.len());
             let at = random.random_range(0..self.end);
             let client = random.random_range(0..self.clients.len());
             let fault = match assumption {
-                ViolatedAssumption::DataLoss | ViolatedAssumption::DataLossWithRestartGuard => {
+                ViolatedAssumption::DataLoss
+                | ViolatedAssumption::DataLossWithRestartGuard
+                | ViolatedAssumption::DataLossWithLearningGuard => {
                     Fault::Kill { master, duration: 5 * MS, loses_data: true }
                 }
                 ViolatedAssumption::DataLossWithDelayedRestart => {
@@ -144,6 +164,22 @@ impl Plan {
                 client.ppm = -50_000;
             }
         }
+    }
+
+    /// Makes extensions outlast a quarantine that covers only the initial TTL, plus the rounding of a master's uptime.
+    fn use_one_client_with_long_extensions(&mut self, random: &mut StdRng) {
+        self.clients.truncate(1);
+        self.clients[0].workers = random.random_range(2..=3);
+        self.resources = 1;
+        self.ttl_ms = 2000;
+        self.end = 60 * SECOND;
+        self.operations = 40;
+        self.attempts = 10;
+        self.retry_delay = 500 * MS;
+        self.max_fragment_bytes = usize::MAX;
+        self.extends = 1.0;
+        self.renews = 0.0;
+        self.mixes_ttls = 0.8;
     }
 }
 

@@ -136,7 +136,7 @@ impl Plan {
         } else if random.random_bool(0.8) {
             plan.draw_faults(random);
         }
-        plan.mixes_ttls = one_of(random, &[0.0, 0.0, 0.5]);
+        plan.mixes_ttls = plan.mixes_ttls.max(one_of(random, &[0.0, 0.0, 0.5]));
 
         if plan.assumptions_hold() {
             if !plan.faults.is_empty() && random.random_bool(0.15) {

@@ -20,11 +20,12 @@ pub fn replay(seed: u64) {
     let outcome = runner::one(seed, mutant, violated_assumption, true);
     outcome.trace.iter().for_each(|line| println!("{line}"));
     println!("hash {:016x}, {}", outcome.hash, outcome.stats);
-    assert!(outcome.violations.is_empty(), "SEED={seed}: {:#?}", outcome.violations);
+    outcome.violations.iter().for_each(|(violation, what)| println!("{violation:?} {what}"));
+    assert!(outcome.violations.is_empty(), "SEED={seed} failed");
 }
 
 /// Every assumption that can be violated, with its label in the table.
-const ASSUMPTIONS: [(Option<ViolatedAssumption>, &str); 7] = [
+const ASSUMPTIONS: [(Option<ViolatedAssumption>, &str); 8] = [
     (None, "None: crashed masters keep their data, and clock drift is under 1%"),
     (Some(ViolatedAssumption::DataLoss), "A crashed master restarts immediately without its data"),
     (
@@ -34,6 +35,10 @@ const ASSUMPTIONS: [(Option<ViolatedAssumption>, &str); 7] = [
     (
         Some(ViolatedAssumption::DataLossWithRestartGuard),
         "An immediate restart, but clients use `restart_guard` (mitigation)",
+    ),
+    (
+        Some(ViolatedAssumption::DataLossWithLearningGuard),
+        "The same with `restart_guard=True` in one process that extends its locks (mitigation)",
     ),
     (Some(ViolatedAssumption::ClockJumps), "A master's clock jumps forward by an hour"),
     (Some(ViolatedAssumption::SlowClock), "A client's clock runs 5% slow"),
@@ -79,10 +84,15 @@ pub fn assumption_table(rows: &[(Option<ViolatedAssumption>, Run)]) -> String {
 
 #[cfg(feature = "mutants")]
 mod mutants {
-    use super::{Mutant, Run, Seeds, Write, runner, write_to_docs};
+    use super::{Mutant, Run, Seeds, ViolatedAssumption, Write, runner, write_to_docs};
 
     pub fn mutant_from_environment() -> Option<Mutant> {
         super::choice_from_environment("BUG", Mutant::ALL)
+    }
+
+    /// Returns the assumption that must be violated for `mutant` to matter, if any.
+    pub fn assumption_for(mutant: Mutant) -> Option<ViolatedAssumption> {
+        (mutant == Mutant::GuardMissesExtension).then_some(ViolatedAssumption::DataLossWithLearningGuard)
     }
 
     /// The results of the seeds with a mutant.
@@ -100,7 +110,7 @@ mod mutants {
     /// Runs the same seeds with every mutant.
     pub fn mutants(seeds: Seeds) -> Vec<Row> {
         let run_mutant = |&mutant: &Mutant| {
-            let run = runner::run(seeds, Some(mutant), None);
+            let run = runner::run(seeds, Some(mutant), assumption_for(mutant));
             println!("{mutant:?}: {}", run.explain());
             Row { mutant, run }
         };
@@ -127,7 +137,7 @@ mod mutants {
 }
 
 #[cfg(feature = "mutants")]
-pub use mutants::{mutant_from_environment, mutant_table, mutants};
+pub use mutants::{assumption_for, mutant_from_environment, mutant_table, mutants};
 
 /// Writes `table` into the documentation, between its markers, if `WRITE_DOCS` is set.
 fn write_to_docs(name: &str, table: &str) {

@@ -106,9 +106,8 @@ impl Run {
         let mut text = format!("{} of {} seeds failed\n", self.failures.len(), self.seeds);
         for violation in self.violations() {
             writeln!(text, "{violation:?}: {}", self.count(violation)).unwrap();
-            let seeds = self.failures.iter().filter_map(|(seed, violations)| Some((seed, violations.get(&violation)?)));
-            for (seed, what) in seeds.take(5) {
-                writeln!(text, "    SEED={seed}: {what}").unwrap();
+            for what in self.failures.values().filter_map(|violations| violations.get(&violation)).take(5) {
+                writeln!(text, "    {what}").unwrap();
             }
         }
         text

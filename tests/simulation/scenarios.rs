@@ -23,7 +23,7 @@ pub enum Scenario {
     /// One client's callers wait for one lock on a busy machine. Time passes within a turn, and the process is often
     /// descheduled for a few milliseconds, so replies and timers become due together.
     BusyMachine,
-    /// Many clients wait for one lock, and some of them crash.
+    /// Many clients wait for one lock, and some of them crash. Half of these runs also have random faults.
     ClientCrashes,
     /// The clients' machines are suspended, for half a TTL or for several.
     Suspends,
@@ -42,12 +42,15 @@ pub enum Scenario {
     SimultaneousCallers,
     /// A minority of the masters is down, and an operator deletes the locks on all others.
     Deletions,
+    /// The clients' wall clocks are behind, so each fencing token needs a second round. An operator keeps deleting the
+    /// lock, sometimes between the two rounds.
+    RefusedTokens,
     /// The reads of one lock overlap all the time, with different TTLs, and few callers write.
     BusyReaders,
 }
 
 impl Plan {
-    /// Chooses the scenario by the seed. The two costliest scenarios give up some of their small seeds.
+    /// Chooses the scenario by the seed. The costliest scenarios give up some of their small seeds.
     pub fn choose_scenario(&self, random: &mut StdRng) -> Scenario {
         match self.seed % CYCLE {
             1 if self.is_small() => Scenario::BusyMachine,
@@ -55,6 +58,7 @@ impl Plan {
             5 => Scenario::Suspends,
             6 if self.masters.len() > 2 => Scenario::ReleaseByOthers,
             7 => Scenario::HighLatency,
+            8 if self.is_small() && random.random_bool(0.5) => Scenario::RefusedTokens,
             9 if !self.is_small() || random.random_bool(0.3) => Scenario::TotalOutage,
             11 if self.is_small() && random.random_bool(0.5) => Scenario::Overload,
             13 if self.is_small() => Scenario::BlockedEventLoop,
@@ -83,6 +87,7 @@ impl Plan {
             Scenario::BlockedEventLoop => self.block_event_loops(),
             Scenario::SimultaneousCallers => self.draw_simultaneous_callers(random),
             Scenario::Deletions => self.draw_deletions(random),
+            Scenario::RefusedTokens => self.draw_refused_tokens(random),
             Scenario::BusyReaders => self.draw_busy_readers(random),
         }
     }
@@ -118,6 +123,9 @@ impl Plan {
         for client in 0..random.random_range(1..self.clients.len()) {
             let crash = Fault::Crash { client, is_killed: random.random_bool(0.5) };
             self.faults.push((random.random_range(0..self.end / 2), crash));
+        }
+        if random.random_bool(0.5) {
+            self.draw_faults(random);
         }
     }
 
@@ -241,6 +249,19 @@ impl Plan {
         self.extends = 1.0;
         self.renews = random.random_range(0.0..=1.0);
         self.operations *= 2;
+    }
+
+    fn draw_refused_tokens(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.set_delays(|| random.random_range(2 * MS..=5 * MS));
+        self.fenced = 1.0;
+        self.end = SECOND;
+        for client in 0..self.clients.len() {
+            self.faults.push((0, Fault::SetWallClock { client, by: -3600 * SECOND.cast_signed() }));
+        }
+        for _ in 0..40 {
+            self.faults.push((random.random_range(0..self.end), Fault::Delete));
+        }
     }
 
     fn draw_busy_readers(&mut self, random: &mut StdRng) {

@@ -16,6 +16,12 @@ pub struct Stats {
     pub contended: u64,
     pub tokens: u64,
     pub first_proposal_tokens: u64,
+    /// How many rounds failed after a master had refused their second token.
+    pub refused_second_rounds: u64,
+    /// How many acquisitions included a master that had lost its data earlier.
+    pub acquisitions_after_data_loss: u64,
+    /// How often a master froze or stopped after a client had crashed in the middle of an operation.
+    pub master_faults_after_crash: u64,
     pub extensions: u64,
     pub losses: u64,
     /// How often several callers attempted a free lock at the same moment, and how often all of them failed.
@@ -37,6 +43,9 @@ impl Stats {
         self.contended += other.contended;
         self.tokens += other.tokens;
         self.first_proposal_tokens += other.first_proposal_tokens;
+        self.refused_second_rounds += other.refused_second_rounds;
+        self.acquisitions_after_data_loss += other.acquisitions_after_data_loss;
+        self.master_faults_after_crash += other.master_faults_after_crash;
         self.extensions += other.extensions;
         self.losses += other.losses;
         self.races += other.races;
@@ -51,6 +60,8 @@ impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} acquisitions, {} of them contended, ", self.acquisitions, self.contended)?;
         write!(f, "{} with a token, {} of those in one round, ", self.tokens, self.first_proposal_tokens)?;
+        write!(f, "{} refused second rounds, ", self.refused_second_rounds)?;
+        write!(f, "{} master faults after a client crash, ", self.master_faults_after_crash)?;
         write!(f, "{} extensions, {} losses, {} commands, ", self.extensions, self.losses, self.commands)?;
         write!(f, "{} races, {} of them without a winner, ", self.races, self.races_without_winner)?;
         write!(f, "{} ms of waiting, {} events", self.waited / MS, self.events)

@@ -32,7 +32,8 @@ use crate::simulation::scenarios::Scenario;
 use crate::simulation::server::commands::LockId;
 use crate::simulation::server::master::Master;
 use crate::simulation::stats::Stats;
-use crate::simulation::time::{Clock, FOREVER, MS, Nanos, SECOND, as_nanos};
+use crate::simulation::time::{Clock, FOREVER, Nanos, SECOND, as_nanos};
+use crate::simulation::trace::format_time;
 
 /// How long a run may continue after its last operation could begin. Even the longest retries end well before this.
 const MAX_OVERTIME: Nanos = 400 * SECOND;
@@ -271,8 +272,11 @@ impl World {
     pub fn add_client(&mut self, client: usize) {
         let plan = self.plan.clients[client].clone();
         let event_log = Arc::new(EventLog::default());
-        let is_guarded = self.plan.violated_assumption == Some(ViolatedAssumption::DataLossWithRestartGuard);
-        let guards = Arc::new(Guards::new(is_guarded, self.plan.longest_ttl_ms()));
+        let guards = Arc::new(match self.plan.violated_assumption {
+            Some(ViolatedAssumption::DataLossWithRestartGuard) => Guards::new(true, self.plan.longest_ttl_ms()),
+            Some(ViolatedAssumption::DataLossWithLearningGuard) => Guards::new(true, 0),
+            _ => Guards::new(false, self.plan.longest_ttl_ms()),
+        });
         let healths = self.masters().map(|master| {
             let endpoint = self.endpoint(master);
             let health = Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(&guards));
@@ -387,9 +391,14 @@ impl World {
 
     /// Writes a line into the trace, if there is one.
     pub fn log(&mut self, line: impl FnOnce() -> String) {
-        let now = self.now();
-        if let Some(trace) = &mut self.trace {
-            trace.push(format!("{:>14.6} ms  {}", Duration::from_nanos(now).as_secs_f64() * 1e3, line()));
+        self.log_with(|_| line());
+    }
+
+    /// Like [`Self::log`], for a line that reads the state of the run.
+    pub fn log_with(&mut self, line: impl FnOnce(&Self) -> String) {
+        if let Some(mut trace) = self.trace.take() {
+            trace.push(format!("{:>14.6} ms  {}", Duration::from_nanos(self.now()).as_secs_f64() * 1e3, line(self)));
+            self.trace = Some(trace);
         }
     }
 
@@ -398,12 +407,25 @@ impl World {
         what.hash(&mut self.hasher);
     }
 
-    /// Records that a check failed, unless the run already has a violation of this kind.
-    pub fn violation(&mut self, violation: Violation, what: &str) {
-        if !self.violations.contains_key(&violation) {
-            self.log(|| format!("VIOLATION {violation:?}: {what}"));
-            self.violations.insert(violation, format!("at {:.3} ms: {what}", self.now() as f64 / 1e6));
+    /// Records that a check failed, unless the run already has a violation of this kind. `ops` are the operations
+    /// involved, whose locks and lock values are added to the message.
+    pub fn violation(&mut self, violation: Violation, ops: &[usize], what: &str) {
+        if self.violations.contains_key(&violation) {
+            return;
         }
+        let mut lines = vec![format!("at {}: {what}", format_time(self.now()))];
+        lines.extend(ops.iter().map(|&op| self.describe_op(op)));
+        lines.push(format!("replay: {}", self.replay_command()));
+        let message = lines.join("\n        ");
+        self.log(|| format!("VIOLATION {violation:?} {message}"));
+        self.violations.insert(violation, message);
+    }
+
+    /// Returns the shell command that prints the trace of this run.
+    fn replay_command(&self) -> String {
+        let bug = self.mutant.map(|mutant| format!(" BUG={mutant:?}")).unwrap_or_default();
+        let broken = self.plan.violated_assumption.map(|assumption| format!(" BROKEN={assumption:?}"));
+        format!("make sim SEED={}{bug}{}", self.plan.seed, broken.unwrap_or_default())
     }
 
     /// Runs all events until none is left.
@@ -414,7 +436,11 @@ impl World {
                 break; // only clients that have crashed still have something to do
             }
             if at > self.plan.end + MAX_OVERTIME || self.stats.events > max_events {
-                self.violation(Violation::DeadlineExceeded, "the run does not terminate");
+                self.violation(
+                    Violation::DeadlineExceeded,
+                    &self.ops_where(|op| op.is_running),
+                    "the run does not terminate",
+                );
                 break;
             }
             self.true_time.store(at, Ordering::Relaxed);
@@ -422,7 +448,7 @@ impl World {
             if self.trace.is_some() {
                 (at, &event).hash(&mut self.hasher);
             }
-            self.log(|| event.to_string());
+            self.log_with(|world| world.describe_event(&event));
 
             self.dispatch(event);
             self.run_until_stalled();
@@ -541,23 +567,6 @@ impl World {
         let actions = std::mem::take(&mut lock(&self.actions).list);
         for action in actions {
             self.apply_action(action);
-        }
-    }
-}
-
-impl std::fmt::Display for Event {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::ToMaster { conn, packet } => write!(f, "conn {conn} -> master  {packet}"),
-            Self::ToClient { conn, packet } => write!(f, "conn {conn} -> client  {packet}"),
-            Self::CheckKeyGone { key } => write!(f, "check that {} is gone", key.escape_ascii()),
-            Self::CheckKeyExpired { master, lock_id } => {
-                write!(f, "master {master}: check expiry of {}", lock_id.key.escape_ascii())
-            }
-            Self::Timer { session, deadline } => {
-                write!(f, "session {session}: timer {:.3} ms", *deadline as f64 / MS as f64)
-            }
-            other => write!(f, "{other:?}"),
         }
     }
 }

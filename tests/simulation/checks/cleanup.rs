@@ -32,6 +32,7 @@ impl World {
             if lacks_release && self.conns[conn].is_usable() && !self.may_delay_writes(conn) {
                 self.violation(
                     Violation::SetNotRolledBack,
+                    &[self.history.rounds[key].op],
                     &format!("SET {} on connection {conn}", key.escape_ascii()),
                 );
             }
@@ -54,7 +55,7 @@ impl World {
         };
         if let Some(set) = sent.sets.iter().find(lacks_withdrawal) {
             let what = format!("SET {} on connection {conn}, given up", set.key.escape_ascii());
-            self.violation(Violation::SetNotRolledBack, &what);
+            self.violation(Violation::SetNotRolledBack, &[self.history.rounds[&set.key].op], &what);
         }
     }
 
@@ -80,15 +81,18 @@ impl World {
         });
         if let Some(other) = overtaken {
             let what = format!("SET {} on connection {other}, by its release on {conn}", lock_id.key.escape_ascii());
-            self.violation(Violation::ReleaseOvertookSet, &what);
+            self.violation(Violation::ReleaseOvertookSet, &[round.op], &what);
         }
     }
 
     /// Checks that a `SET` belongs to an undecided round, or is a valid backfill.
     pub fn check_set_is_allowed(&mut self, conn: usize, key: &[u8], ttl_ms: u64) {
         let Some(round) = self.history.rounds.get(key) else {
-            return self
-                .violation(Violation::SetAfterDecision, &format!("SET {} for no operation", key.escape_ascii()));
+            return self.violation(
+                Violation::SetAfterDecision,
+                &[],
+                &format!("SET {} for no operation", key.escape_ascii()),
+            );
         };
         let session = self.conns[conn].session;
         let this_turn = (session, self.slots[session].turns);
@@ -107,7 +111,11 @@ impl World {
         } else {
             return;
         };
-        self.violation(violation, &format!("SET {} for {ttl_ms} ms on connection {conn}", key.escape_ascii()));
+        self.violation(
+            violation,
+            &[round.op],
+            &format!("SET {} for {ttl_ms} ms on connection {conn}", key.escape_ascii()),
+        );
     }
 }
 
@@ -167,6 +175,7 @@ impl World {
         {
             self.violation(
                 Violation::BackfillMissing,
+                &[op],
                 &format!("op {op}: {} is not on master {master}", key.escape_ascii()),
             );
         }
@@ -267,7 +276,7 @@ impl World {
 
         for master in self.masters() {
             if !self.leftovers(key, master).is_empty() && self.was_healthy(client, master, began) {
-                self.violation(Violation::KeyLeaked, &format!("{} on master {master}", key.escape_ascii()));
+                self.violation(Violation::KeyLeaked, &[op], &format!("{} on master {master}", key.escape_ascii()));
             }
         }
     }
@@ -290,7 +299,11 @@ impl World {
             self.leftovers(key, master).into_iter().any(|resource| knows_of_release || !was_backfilled(resource))
         });
         if let Some(master) = leaking {
-            self.violation(Violation::KeyLeaked, &format!("{} on master {master} for long", key.escape_ascii()));
+            self.violation(
+                Violation::KeyLeaked,
+                &[round.op],
+                &format!("{} on master {master} for long", key.escape_ascii()),
+            );
         }
     }
 

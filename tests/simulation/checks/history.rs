@@ -26,7 +26,7 @@ use crate::simulation::server::commands::{LockId, parse_acquire, parse_extend, p
 use crate::simulation::server::master::{CommandEffect, Kind, RELEASED};
 use crate::simulation::server::queue_script::QueueCall;
 use crate::simulation::server::resp::Command;
-use crate::simulation::time::{MS, Nanos};
+use crate::simulation::time::{FOREVER, MS, Nanos};
 use crate::simulation::world::{Event, World};
 
 /// Everything that the checks know about the past.
@@ -47,6 +47,8 @@ pub struct History {
     pub refreshes: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, Refreshes>>,
     /// When the last operation on each resource completed.
     last_used_at: BTreeMap<Vec<u8>, Nanos>,
+    /// The masters that have restarted without their data.
+    emptied_masters: BTreeSet<usize>,
     /// The rounds that began in the current turn.
     begun_in_turn: Arc<Mutex<Vec<BegunRound>>>,
     /// The connection and the lock value of each release that was written in the current turn.
@@ -143,6 +145,8 @@ pub struct Round {
     /// The session and the number of its turn. Set when the round is seen to be decided.
     pub decided_in: Option<(usize, u64)>,
     pub is_acquired: bool,
+    /// Whether a master has refused the token of the second fencing round.
+    pub has_refused_token: bool,
     /// When the key expires or was deleted, by master.
     pub stored_until: BTreeMap<usize, Nanos>,
 }
@@ -251,7 +255,7 @@ impl World {
             saw_grant: false,
             is_released_by_key: false,
         });
-        self.log(|| format!("worker {worker} locks, op {op}"));
+        self.log_with(|world| format!("{} locks for {} ms", world.describe_op(op), request.ttl_ms));
         op
     }
 
@@ -285,15 +289,21 @@ impl World {
         let key = &held.lock_state.key;
         self.hash_result(&(op, held.validity_ms, key));
         self.hash_result(&held.token.map(|token| token.number));
-        self.log(|| format!("op {op}: ACQUIRED {} for {} ms", key.escape_ascii(), held.validity_ms));
+        self.log_with(|world| {
+            let token = held.token.map(|token| format!(" with token {}", token.number)).unwrap_or_default();
+            format!("{}: ACQUIRED{token}; {}", world.describe_op(op), world.describe_lease(op))
+        });
         self.stats.scenarios.insert(self.plan.scenario);
         self.stats.acquisitions += 1;
         self.stats.contended += u64::from(self.history.ops[op].is_contended);
         self.stats.tokens += u64::from(held.token.is_some());
         self.stats.first_proposal_tokens += u64::from(held.token.is_some_and(|token| token.is_first_proposal));
+        let has_voted = |&master: &usize| self.has_lock(master, &held.lock_state);
+        self.stats.acquisitions_after_data_loss += u64::from(self.history.emptied_masters.iter().any(has_voted));
         self.stats.waited += self.now() - self.history.ops[op].start.at;
 
         self.add_holder(op, lease); // checks mutual exclusion
+        self.check_deadline_is_covered(op);
         self.check_token(op, key, held.token);
         self.check_validity(op, held.validity_ms, held.expires_at);
 
@@ -418,6 +428,7 @@ impl World {
     }
 
     fn record_failed_round(&mut self, key: Vec<u8>) {
+        self.stats.refused_second_rounds += u64::from(self.history.rounds[&key].has_refused_token);
         self.schedule_leak_checks_after_rollback(&key);
         self.history.failed_in_turn.insert(key);
     }
@@ -546,6 +557,9 @@ impl World {
                 self.record_stored(master, resource, key, *ttl_ms);
                 self.update_facts(master, resource, key, |facts| facts.released = true);
             }
+            CommandEffect::Bumped { key, accepted, .. } => {
+                self.history.rounds.get_mut(key).unwrap().has_refused_token |= !accepted;
+            }
             CommandEffect::Get { .. } | CommandEffect::Rejected | CommandEffect::Other => {}
         }
     }
@@ -582,6 +596,13 @@ impl World {
         if self.history.ops.iter().any(|op| op.is_running) {
             self.stats.faults.insert(fault.into());
         }
+
+        if let Fault::Kill { master, loses_data: true, .. } = fault {
+            self.history.emptied_masters.insert(*master);
+        }
+        let is_master_fault = matches!(fault, Fault::Freeze { .. } | Fault::Kill { .. } | Fault::PowerCut { .. });
+        let has_crashed = |op: &Op| op.is_running && self.clients[op.client].paused_until >= FOREVER;
+        self.stats.master_faults_after_crash += u64::from(is_master_fault && self.history.ops.iter().any(has_crashed));
     }
 
     /// Records that an operator deleted a lock.
@@ -594,6 +615,11 @@ impl World {
             waiter.changes += count;
         }
         self.safety.exempt_deleted(resource, self.now());
+    }
+
+    /// The operations that satisfy `condition`.
+    pub fn ops_where(&self, condition: impl Fn(&Op) -> bool) -> Vec<usize> {
+        (0..self.history.ops.len()).filter(|&op| condition(&self.history.ops[op])).collect()
     }
 
     /// What a master did with a lock value, for each resource of `op`.

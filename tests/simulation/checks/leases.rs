@@ -12,11 +12,12 @@ use redlock::wire::script::Extension;
 
 use crate::simulation::checks::Violation;
 use crate::simulation::checks::bounds::ROUNDING;
-use crate::simulation::checks::history::{Op, Start};
+use crate::simulation::checks::history::Start;
 use crate::simulation::client::holder::ExtensionResult;
 use crate::simulation::faults::MAX_WAIT;
 use crate::simulation::scenarios::Scenario;
 use crate::simulation::time::{MS, Nanos, SECOND};
+use crate::simulation::trace::format_time;
 use crate::simulation::world::{Event, World};
 
 /// What the checks know about one lease.
@@ -33,8 +34,8 @@ pub struct LeaseRecord {
     /// When the holder left the release to the driver, by the client's clock.
     abandoned_at: Option<Instant>,
     release: Option<ReleaseStart>,
-    /// Whether a quorum had the lock on release. `None` unless the holder itself releases it as a lease.
-    was_on_quorum: Option<bool>,
+    /// The masters that had the lock on release. `None` unless the holder itself releases it as a lease.
+    masters_on_release: Option<Vec<usize>>,
 }
 
 /// When the release of a lease began.
@@ -79,7 +80,7 @@ impl World {
             shortest_ttl: lease.with(|state| state.ttl()),
             abandoned_at: None,
             release: None,
-            was_on_quorum: None,
+            masters_on_release: None,
         };
         self.history.leases.insert(op, record);
     }
@@ -109,8 +110,9 @@ impl World {
 
     /// Records that the holder is about to release its lock as a lease.
     pub fn record_lease_release(&mut self, op: usize) {
-        let masters = self.count_masters_with(self.history.leases[&op].lease.lock_state());
-        self.lease_record(op).was_on_quorum = Some(masters >= self.quorum());
+        let lock_state = self.history.leases[&op].lease.lock_state();
+        let masters = self.masters().filter(|&master| self.has_lock(master, lock_state)).collect();
+        self.lease_record(op).masters_on_release = Some(masters);
     }
 
     /// Records that the holder is about to release its lock by its value alone.
@@ -132,22 +134,33 @@ impl World {
     }
 
     /// Checks that a holder's completed release of its lease was quick, and reported a loss if there was one.
+    ///
+    /// A `SET` that was still in flight counts toward the quorum. For example, master 0 loses the key, and master 2 only
+    /// gets it just ahead of the release. Two of three replies then show the lock, so the holder cannot see a loss.
     pub fn check_lease_release(&mut self, op: usize) {
         let record = &self.history.leases[&op];
-        let Some(was_on_quorum) = record.was_on_quorum else { return };
+        let Some(masters_on_release) = &record.masters_on_release else { return };
         let call = &self.history.ops[op];
         let took = self.running_time(call.client, call.start);
 
+        let got_lock_just_in_time = |master: usize| {
+            let facts = self.facts_of(op, &record.lease.lock_state().key, master);
+            let was_in_flight = facts.iter().any(|facts| facts.last_granted_at >= call.start.at);
+            was_in_flight && facts.iter().all(|facts| facts.released && !facts.granted_after_release)
+        };
+        let had_lock = |master: &usize| masters_on_release.contains(master) || got_lock_just_in_time(*master);
+        let was_on_quorum = self.masters().filter(had_lock).count() >= self.quorum();
         let could_tell =
             self.count_healthy(call) == self.nodes.len() && self.local_time(call.client) < record.expires_at();
         if !was_on_quorum && could_tell && record.lease.with(|state| state.loss()).is_none() {
             self.violation(
                 Violation::SilentLoss,
+                &[op],
                 &format!("op {op}: no quorum had the lock, but no loss was reported"),
             );
         }
         if took > SECOND.max(self.plan.socket_timeout + ROUNDING) {
-            self.violation(Violation::SlowRelease, &format!("op {op}: its release took {} ms", took / MS));
+            self.violation(Violation::SlowRelease, &[op], &format!("op {op}: its release took {} ms", took / MS));
         }
     }
 }
@@ -157,25 +170,48 @@ impl World {
     /// Records that the engine notified a holder of a loss.
     pub fn record_loss(&mut self, op: usize, reason: Reason) {
         self.stats.losses += 1;
-        self.log(|| format!("op {op}: LOST, {reason:?}"));
+        self.log_with(|world| format!("{}: LOST, {reason:?}; {}", world.describe_op(op), world.describe_lease(op)));
         // A loss that only the release detects is reported with its replies. The holder has stopped by then.
         if self.was_released_earlier(op) {
             self.check_loss_is_real(op, reason);
         } else {
             self.check_notice_is_early(op);
+            self.check_notice_is_due(op, reason);
         }
+    }
+
+    /// Checks that a loss is reported before the release only if the lease was deleted, or is about to expire.
+    ///
+    /// The holder of a renewed lease is notified a twentieth of the TTL in advance, or 50 ms if that is longer, but at
+    /// most a third of the TTL. For example, a one-second lease may be reported lost with 50 ms left.
+    fn check_notice_is_due(&mut self, op: usize, reason: Reason) {
+        let record = &self.history.leases[&op];
+        let ttl = record.lease.with(|state| state.ttl().duration());
+        let notice = (ttl / 20).max(Duration::from_millis(50)).min(ttl / 3);
+        let remaining = record.expires_at().since(self.local_time(record.client));
+        let is_due = remaining.is_zero() || (record.is_renewed && remaining <= notice);
+        if !is_due && !self.may_have_lost_key(op) {
+            let what = format!("reported {reason:?} with {remaining:?} left: {}", self.describe_lease(op));
+            self.violation(Violation::EarlyLoss, &[op], &what);
+        }
+    }
+
+    /// Whether something other than a tolerated fault may have removed the key of a lease.
+    fn may_have_lost_key(&self, op: usize) -> bool {
+        let lock_state = self.history.leases[&op].lease.lock_state();
+        self.was_deleted(&lock_state.resources, &lock_state.key) || !self.plan.assumptions_hold()
     }
 
     /// Checks that a release reports a loss only if the lease had expired or was deleted.
     fn check_loss_is_real(&mut self, op: usize, reason: Reason) {
         let record = &self.history.leases[&op];
         let remaining = record.expires_at().since(record.release.unwrap().local_time);
-        let lock_state = record.lease.lock_state();
-        if !remaining.is_zero()
-            && !self.was_deleted(&lock_state.resources, &lock_state.key)
-            && self.plan.assumptions_hold()
-        {
-            self.violation(Violation::FalseAlarm, &format!("op {op}: {reason:?}, with {remaining:?} of validity left"));
+        if !remaining.is_zero() && !self.may_have_lost_key(op) {
+            self.violation(
+                Violation::FalseAlarm,
+                &[op],
+                &format!("op {op}: {reason:?}, with {remaining:?} of validity left"),
+            );
         }
     }
 
@@ -200,6 +236,7 @@ impl World {
         if running_since < self.true_time(record.client, record.expires_at()) {
             self.violation(
                 Violation::LateLossNotification,
+                &[op],
                 &format!("op {op}: {:?} after expiry", now.since(record.expires_at())),
             );
         }
@@ -211,7 +248,7 @@ impl World {
         let due = self.true_time(record.client, record.expires_at()).max(self.clients[record.client].paused_at);
         let late = self.now().saturating_sub(due);
         if late > MAX_WAIT + ROUNDING {
-            self.violation(Violation::ExpiryUnnoticed, &format!("op {op} had expired {} ms before", late / MS));
+            self.violation(Violation::ExpiryUnnoticed, &[op], &format!("op {op} had expired {} ms before", late / MS));
         }
     }
 }
@@ -226,8 +263,12 @@ impl World {
         ttl: Ttl,
         valid_until: Option<Instant>,
     ) -> ExtensionRecord {
-        let Op { client, worker, .. } = self.history.ops[op];
-        self.log(|| format!("worker {worker} extends, op {op}"));
+        let client = self.history.ops[op].client;
+        self.log_with(|world| {
+            let Ttl { ms, drift_ms } = ttl;
+            let (op, ppm) = (world.describe_op(op), world.plan.clients[client].ppm);
+            format!("{op} begins an extension to {ms} ms, with {drift_ms} ms for drift (its clock: {ppm:+} ppm)")
+        });
         self.record_change(op);
         let record = self.lease_record(op);
         if ttl.ms < record.shortest_ttl.ms {
@@ -262,6 +303,7 @@ impl World {
         if self.was_released_earlier(op) && !self.may_delay_writes(conn) {
             self.violation(
                 Violation::ExtendedAfterRelease,
+                &[op],
                 &format!("op {op} is extended on connection {conn} after its release"),
             );
         }
@@ -271,7 +313,18 @@ impl World {
     pub fn record_lease_extension(&mut self, op: usize, was_extended: bool, began: Instant) {
         self.stats.extensions += u64::from(was_extended);
         self.hash_result(&(op, was_extended));
-        self.log(|| format!("op {op}: lease extension requested, granted {was_extended}"));
+        self.log_with(|world| {
+            let result = if was_extended { "EXTENDED" } else { "not extended" };
+            let began = world.describe_local_time(op, began);
+            format!(
+                "{}: {result} by the attempt that began at {began}; {}",
+                world.describe_op(op),
+                world.describe_lease(op)
+            )
+        });
+        if was_extended {
+            self.check_deadline_is_covered(op);
+        }
 
         let record = self.lease_record(op);
         record.is_extending = false;
@@ -280,6 +333,7 @@ impl World {
             Some(ended_at) if began > ended_at => {
                 self.violation(
                     Violation::ExtendedAfterRelease,
+                    &[op],
                     &format!("op {op}: an extension began after the lease was given up"),
                 );
             }
@@ -298,11 +352,19 @@ impl World {
         let op = extension.op;
         self.stats.extensions += 1;
         self.hash_result(&(op, extended.validity_ms));
-        self.log(|| format!("op {op}: EXTENDED for {} ms", extended.validity_ms));
+        self.log_with(|world| {
+            let began = format_time(extension.start.at);
+            format!(
+                "{}: EXTENDED by the attempt that began at {began}; {}",
+                world.describe_op(op),
+                world.describe_lease(op)
+            )
+        });
         self.check_had_quorum(extension);
         self.check_validity(op, extended.validity_ms, extended.expires_at);
         self.safety.remove_holder(&extension.lock_state.key);
         self.add_holder(op, lease);
+        self.check_deadline_is_covered(op);
     }
 
     /// Checks that a lease's extension did not fail although a healthy quorum had the lock.
@@ -332,6 +394,7 @@ impl World {
         if masters >= self.quorum() {
             self.violation(
                 Violation::NotExtended,
+                &[op],
                 &format!("op {op}: {masters} masters have the lock, and it was not extended"),
             );
         }
@@ -384,6 +447,7 @@ impl World {
         if self.rules_out_quorum(witnesses) {
             self.violation(
                 Violation::ExtendMissedLoss,
+                &[op],
                 &format!("op {op}: {witnesses} masters had lost the lock, but an outage was reported"),
             );
         }
@@ -409,7 +473,7 @@ impl World {
         let call = &self.history.ops[op];
         let masters = self.count_masters_with(self.history.leases[&op].lease.lock_state());
         if masters < self.quorum() && !call.is_released_by_key && self.plan.is_ideal(call.ttl_ms) {
-            self.violation(Violation::MinHoldIgnored, &format!("op {op}: {masters} masters have the lock"));
+            self.violation(Violation::MinHoldIgnored, &[op], &format!("op {op}: {masters} masters have the lock"));
         }
     }
 
@@ -418,7 +482,7 @@ impl World {
         let LeaseRecord { ref lease, client, .. } = self.history.leases[&op];
         let remaining = lease.with(|state| state.remaining(self.local_time(client)));
         if remaining > Duration::ZERO {
-            self.violation(Violation::MaxHoldExceeded, &format!("op {op}: {remaining:?} are left of its lease"));
+            self.violation(Violation::MaxHoldExceeded, &[op], &format!("op {op}: {remaining:?} are left of its lease"));
         }
         let driver_delay_before = self.total_driver_delay(client);
         self.schedule_in(self.time_to_end_lease(), Event::CheckMaxHoldReleased { op, driver_delay_before });

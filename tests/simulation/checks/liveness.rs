@@ -43,6 +43,7 @@ impl World {
         if took > bound + ROUNDING {
             self.violation(
                 Violation::DeadlineExceeded,
+                &[op],
                 &format!("op {op}: a call took {} ms of {} ms", took / MS, bound / MS),
             );
         }
@@ -67,7 +68,7 @@ impl World {
         let healthy = self.count_healthy(call);
         if healthy >= self.quorum() && contacted.len() < self.quorum() {
             let what = format!("op {op} contacted {contacted:?}, but {healthy} masters were healthy: {votes:?}");
-            self.violation(Violation::QuorumNotContacted, &what);
+            self.violation(Violation::QuorumNotContacted, &[op], &what);
         }
     }
 
@@ -92,7 +93,7 @@ impl World {
         let took = self.now() - call.start.at;
         if healthy >= self.quorum() && took > self.plan.time_to_attempt() + call.backlog {
             let what = format!("op {op}: a release took {} µs with {healthy} fast masters", took / 1000);
-            self.violation(Violation::ReleaseBlockedByMinority, &what);
+            self.violation(Violation::ReleaseBlockedByMinority, &[op], &what);
         }
     }
 
@@ -116,7 +117,12 @@ impl World {
             self.stats.races += 1;
             self.stats.races_without_winner += u64::from(!has_winner);
             if !has_winner && !has_slow_caller {
-                self.violation(Violation::NoWinner, &format!("all calls that began at {} ms failed", began / MS));
+                let racers = self.ops_where(|call| call.wait.start == began);
+                self.violation(
+                    Violation::NoWinner,
+                    &racers,
+                    &format!("all calls that began at {} ms failed", began / MS),
+                );
             }
         }
     }
@@ -137,7 +143,7 @@ impl World {
         let took = (self.now() - call.start.at).saturating_sub(driver_delay);
         if !is_result_expected || took > self.uncontended_bound(op) {
             let what = format!("op {op}: acquired {is_acquired}, {} rounds, {} µs", call.keys.len(), took / 1000);
-            self.violation(Violation::SlowUncontendedAcquire, &what);
+            self.violation(Violation::SlowUncontendedAcquire, &[op], &what);
         }
     }
 
@@ -172,16 +178,18 @@ impl World {
     /// Checks that every call has returned unless its client has crashed, and that the scenario made progress.
     pub fn check_end_of_run(&mut self) {
         if let Some(op) = self.history.ops.iter().position(|op| op.is_running && !self.is_paused(op.client)) {
-            self.violation(Violation::DeadlineExceeded, &format!("op {op} never completed"));
+            self.violation(Violation::DeadlineExceeded, &[op], &format!("op {op} never completed"));
         }
-        if self.extensions.iter().any(|pending| !self.is_paused(self.history.ops[pending.record.op].client)) {
-            self.violation(Violation::DeadlineExceeded, "an extension never completed");
+        let mut extending = self.extensions.iter().map(|pending| pending.record.op);
+        if let Some(op) = extending.find(|&op| !self.is_paused(self.history.ops[op].client)) {
+            self.violation(Violation::DeadlineExceeded, &[op], "an extension never completed");
         }
         if self.plan.scenario == Scenario::SimultaneousCallers {
             self.check_races();
         }
         if self.plan.scenario == Scenario::HighLatency && self.stats.acquisitions == 0 && !self.history.ops.is_empty() {
-            self.violation(Violation::NoProgressAtHighLatency, "no lock was acquired in the whole run");
+            let ops = self.ops_where(|_| true);
+            self.violation(Violation::NoProgressAtHighLatency, &ops, "no lock was acquired in the whole run");
         }
     }
 }

@@ -22,6 +22,8 @@ pub enum Violation {
     TwoHolders,
     /// While a lock is valid for its holder, a quorum of masters has it.
     NoQuorum,
+    /// When an acquisition or an extension succeeds, a quorum keeps the key until the holder's new deadline.
+    DeadlineNotCovered,
     /// After a release or a failed attempt, the key is gone from every reachable master.
     KeyLeaked,
     /// After a failed attempt, each `SET` is followed by its release on the same connection.
@@ -43,6 +45,8 @@ pub enum Violation {
     NoWinner,
     /// Each fencing token is greater than all earlier tokens of the same lock.
     TokenOrder,
+    /// When a caller gets a fencing token, a quorum has stored that token.
+    TokenNotStored,
     /// An extension never revives a lock that has expired, or that a quorum no longer has.
     Revived,
     /// The validity reported to a caller is accurate at that moment.
@@ -88,6 +92,8 @@ pub enum Violation {
     WriterStarves,
     /// Under tolerated faults, a lease whose release begins within its validity is not reported lost.
     FalseAlarm,
+    /// Under tolerated faults, a lease is not reported lost before its release unless it is about to expire.
+    EarlyLoss,
     /// The release of a lease returns within a second, or within the masters' own timeout if that is longer.
     SlowRelease,
     /// If no quorum has a lease when it is released, and all masters are reachable, the release reports the loss.

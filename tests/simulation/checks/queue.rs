@@ -10,7 +10,7 @@ use crate::simulation::checks::bounds::{MAX_ROUNDS_PER_ATTEMPT, with_clock_drift
 use crate::simulation::checks::history::Op;
 use crate::simulation::plan::MAX_PUSH_DELAY;
 use crate::simulation::scenarios::Scenario;
-use crate::simulation::server::queue_script::QueueCall;
+use crate::simulation::server::queue_script::{Queue, QueueCall};
 use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 use crate::simulation::world::{Event, World};
 
@@ -63,7 +63,7 @@ impl World {
         }
         let due = idle_since + with_clock_drift(sleep) + self.plan.time_to_attempt() + self.driver_delay_during(call);
         if self.now() > due {
-            self.violation(Violation::MissedWakeup, &format!("op {op} is {} ms late", (self.now() - due) / MS));
+            self.violation(Violation::MissedWakeup, &[op], &format!("op {op} is {} ms late", (self.now() - due) / MS));
         }
     }
 
@@ -81,7 +81,7 @@ impl World {
         };
         if call.keys.len() as u64 > allowed {
             let what = format!("op {op}: {} rounds, {} changes of the lock", call.keys.len(), call.changes);
-            self.violation(Violation::RetryStorm, &what);
+            self.violation(Violation::RetryStorm, &[op], &what);
         }
     }
 
@@ -111,6 +111,7 @@ impl World {
         if idle > allowed {
             self.violation(
                 Violation::FreeLockIdle,
+                &[op],
                 &format!("op {op}: calls have waited for a free lock for {} ms", idle / MS),
             );
         }
@@ -142,7 +143,19 @@ impl World {
         let prefix = [resources.iter().min().unwrap(), &b"::"[..]].concat();
         let tickets: usize = self.nodes.iter().map(|node| node.master.queued(&prefix)).sum();
         if tickets > 0 {
-            self.violation(Violation::StillQueued, &format!("op {op}: {tickets} tickets are still queued"));
+            self.violation(Violation::StillQueued, &[op], &format!("op {op}: {tickets} tickets are still queued"));
+        }
+    }
+
+    pub fn count_tickets(&self, master: usize, queue: &[u8]) -> usize {
+        self.nodes[master].master.queue(queue).map_or(0, Queue::len)
+    }
+
+    /// Records that a master ran the queue script. The queue also advances without a `leave`, when the script removes
+    /// the expired ticket of a crashed waiter.
+    pub fn record_queue_call(&mut self, master: usize, queue: &[u8], tickets_before: usize) {
+        if self.count_tickets(master, queue) < tickets_before {
+            self.history.refreshes.remove(queue);
         }
     }
 
@@ -168,7 +181,9 @@ impl World {
         if refreshes.count > backoff_steps + elapsed / shortest_interval {
             let what =
                 format!("{} refreshes of {} in {} ms", refreshes.count, call.ticket.escape_ascii(), elapsed / MS);
-            self.violation(Violation::RefreshWithoutBackoff, &what);
+            let waiters =
+                self.ops_where(|op| op.is_waiting() && op.wanted.iter().any(|name| call.queue.starts_with(name)));
+            self.violation(Violation::RefreshWithoutBackoff, &waiters, &what);
         }
     }
 
@@ -187,14 +202,14 @@ impl World {
         }
 
         let names = |op: &Op| op.resources.iter().cloned().collect::<BTreeSet<_>>();
-        let bypassed = self.history.ops.iter().find(|other| {
+        let bypassed = self.history.ops.iter().position(|other| {
             // A caller that needs several locks may be bypassed by one that needs only the free ones.
             let shares_place = other.session == call.session && other.role == call.role && names(other) == names(call);
             let is_in_queue = other.is_waiting() && !other.is_cancelled && !self.may_be_outside_queue(other);
             shares_place && is_in_queue && other.start.at + self.plan.time_to_queue() < call.start.at
         });
-        if let Some(other) = bypassed {
-            self.violation(Violation::OutOfTurn, &format!("op {op} before that of worker {}", other.worker));
+        if let Some(bypassed) = bypassed {
+            self.violation(Violation::OutOfTurn, &[op, bypassed], &format!("op {op} was served before op {bypassed}"));
         }
     }
 
@@ -212,15 +227,20 @@ impl World {
 
         // With several waiters, the gate may have been another's. A call that returned quickly did not really wait.
         let shortest_wait = time_to_close_gate / 10; // tuned
-        let has_waited = |other: &&Op| other.wait.end > cutoff.max(other.wait.start + shortest_wait);
-        let may_be_ahead = |other: &&Op| other.role != Some(Role::Reader) || other.start.at < cutoff;
-        let rivals = self.history.ops.iter().filter(|other| other.overlaps(&reader.wanted));
-        let waiters: Vec<_> = rivals.filter(has_waited).filter(may_be_ahead).collect();
-        let [only] = waiters[..] else { return };
+        let has_waited = |other: &Op| other.wait.end > cutoff.max(other.wait.start + shortest_wait);
+        let may_be_ahead = |other: &Op| other.role != Some(Role::Reader) || other.start.at < cutoff;
+        let waiters =
+            self.ops_where(|other| other.overlaps(&reader.wanted) && has_waited(other) && may_be_ahead(other));
+        let [writer] = waiters[..] else { return };
+        let only = &self.history.ops[writer];
 
         let is_in_queue = only.is_waiting() && only.start.at < cutoff && !self.may_be_outside_queue(only);
         if only.role == Some(Role::Writer) && is_in_queue {
-            self.violation(Violation::WriterStarves, &format!("op {op} bypassed a waiting writer"));
+            self.violation(
+                Violation::WriterStarves,
+                &[op, writer],
+                &format!("op {op} bypassed the waiting writer, op {writer}"),
+            );
         }
     }
 

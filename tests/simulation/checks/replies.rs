@@ -49,7 +49,11 @@ impl World {
                 Err(error) => !error.to_string().starts_with("unexpected reply"),
             };
             if !is_correct {
-                self.violation(Violation::WrongReply, &format!("master {master}: wrong result {reply:?}: {facts:?}"));
+                self.violation(
+                    Violation::WrongReply,
+                    &[op],
+                    &format!("master {master}: wrong result {reply:?}: {facts:?}"),
+                );
             }
         }
     }

@@ -7,7 +7,7 @@
 //! # What these checks trust
 //!
 //! - The engine's `Lease::remaining`, which is what a real caller sees, decides whether a lease is still valid. A lease
-//!   that lasts too long is caught here. One that ends too early is safe, and is a matter for `leases.rs`.
+//!   that lasts too long is caught here. One that ends too early is safe, and `leases.rs` reports it as `EarlyLoss`.
 //! - The simulated callers choose the quorum and the drift allowance (`drift_ms` in `client/driver.rs`). In production
 //!   the Python binding does that, and the binding is not simulated.
 //! - The simulated servers store and expire keys as Redis does. They run Rust models of the Lua scripts.
@@ -15,8 +15,8 @@
 //! # What they exempt
 //!
 //! - A lock that an operator deleted (`Fault::Delete`) after its round began. Its caller does not count as a holder,
-//!   for `TwoHolders` as well as `NoQuorum`, and its token may be out of order.
-//! - `NoQuorum` and `Revived`, in the runs that violate an assumption on purpose.
+//!   for `TwoHolders`, `NoQuorum` and `DeadlineNotCovered`, and its token may be out of order.
+//! - `NoQuorum`, `DeadlineNotCovered` and `Revived`, in the runs that violate an assumption on purpose.
 //! - `check_had_quorum`, for a renewed lease, whose concurrent renewal may backfill masters. `NoQuorum` still applies.
 //! - `check_expiry_is_final`, for a late `extend()` of a plain lock. If that succeeds, its caller is a new holder.
 //!
@@ -26,7 +26,8 @@
 //!
 //! `TwoHolders` is checked whenever a holder is added. An overlap could otherwise only begin with a lease that becomes
 //! valid again, which is reported as `Revived`. `NoQuorum` is sampled after every event, rather than at the instant
-//! when a key expires. `Event::CheckKeyExpired` adds a sample shortly after each expiry.
+//! when a key expires. `Event::CheckKeyExpired` adds a sample shortly after each expiry. `DeadlineNotCovered` is
+//! checked whenever a holder gets a new deadline, so it also catches a deadline that the holder never reaches.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -39,6 +40,7 @@ use redlock::engine::shared_lease::SharedLease;
 use crate::simulation::checks::Violation;
 use crate::simulation::checks::leases::ExtensionRecord;
 use crate::simulation::faults::ViolatedAssumption;
+use crate::simulation::server::commands::LockId;
 use crate::simulation::time::Nanos;
 use crate::simulation::world::World;
 
@@ -124,9 +126,9 @@ impl World {
     /// Checks that nobody else holds any resource of a new holder.
     fn check_mutual_exclusion(&mut self, new: &Holder) {
         let rival = self.safety.holders.iter().find(|other| other.conflicts_with(new) && self.is_valid(other));
-        if let Some(rival) = rival {
-            let what = format!("clients {} and {} hold what op {} wanted", rival.client, new.client, new.op);
-            self.violation(Violation::TwoHolders, &what);
+        if let Some(&Holder { op: rival, .. }) = rival {
+            let what = format!("op {} acquired a lock that op {rival} holds: {}", new.op, self.describe_lease(rival));
+            self.violation(Violation::TwoHolders, &[rival, new.op], &what);
         }
     }
 
@@ -160,7 +162,7 @@ impl World {
         if let Some(holder) = revived
             && self.plan.assumptions_hold()
         {
-            self.violation(Violation::Revived, &format!("the lease of op {} is valid again", holder.op));
+            self.violation(Violation::Revived, &[holder.op], &format!("the lease of op {} is valid again", holder.op));
         }
     }
 
@@ -169,33 +171,67 @@ impl World {
         if self.now() < holder.on_quorum_until {
             return;
         }
-        let mut expiries: Vec<_> =
-            self.nodes.iter().filter_map(|node| node.master.first_expiry(&holder.resources, &holder.key)).collect();
-        expiries.sort_unstable();
-
-        let count = expiries.len();
-        if count >= self.quorum() {
-            holder.on_quorum_until = expiries[count - self.quorum()];
+        if let Some(expiry) = self.quorum_expiry(holder) {
+            holder.on_quorum_until = expiry;
         } else if self.plan.assumptions_hold() {
-            let what = format!("client {} has {} on {count} masters", holder.client, holder.key.escape_ascii());
-            self.violation(Violation::NoQuorum, &what);
+            let what = format!("no quorum has a valid lock: {}", self.describe_lease(holder.op));
+            self.violation(Violation::NoQuorum, &[holder.op], &what);
         }
     }
 
-    /// Checks that a caller gets a fencing token if it asked for one, and that the token exceeds all earlier ones.
+    /// Checks that a quorum keeps a lock until the deadline that its holder has just been given.
+    ///
+    /// Does nothing unless the caller of `op` is a holder. For example, an extension can succeed after another thread
+    /// has begun the release.
+    pub fn check_deadline_is_covered(&mut self, op: usize) {
+        let Some(holder) = self.safety.holders.iter().find(|holder| holder.op == op) else { return };
+        let deadline = self.true_time(holder.client, self.history.leases[&op].expires_at());
+        let is_covered = self.quorum_expiry(holder).is_some_and(|expiry| expiry >= deadline);
+        if !is_covered && self.is_valid(holder) && self.plan.assumptions_hold() {
+            let what = format!("a lease outlasts its key on a quorum: {}", self.describe_lease(op));
+            self.violation(Violation::DeadlineNotCovered, &[op], &what);
+        }
+    }
+
+    /// Returns until when a quorum has a holder's lock if no master changes, or `None` if no quorum has it now.
+    fn quorum_expiry(&self, holder: &Holder) -> Option<Nanos> {
+        let mut expiries: Vec<_> =
+            self.nodes.iter().filter_map(|node| node.master.first_expiry(&holder.resources, &holder.key)).collect();
+        expiries.sort_unstable();
+        expiries.into_iter().nth_back(self.quorum() - 1)
+    }
+
+    /// Checks that a caller gets a fencing token if it asked for one, that the token exceeds all earlier ones, and that
+    /// a quorum has stored it.
     pub fn check_token(&mut self, op: usize, key: &[u8], token: Option<Token>) {
         let resources = self.history.ops[op].resources.clone();
         let earlier = resources.iter().filter_map(|resource| self.safety.greatest_tokens.get(resource));
         let previous = earlier.max().copied().unwrap_or(0);
         let is_stale = token.is_some_and(|token| token.number <= previous) && !self.was_deleted(&resources, key);
         if is_stale || token.is_some() != self.history.ops[op].is_fenced {
-            self.violation(Violation::TokenOrder, &format!("op {op}: {token:?} after {previous}"));
+            self.violation(Violation::TokenOrder, &[op], &format!("op {op}: {token:?} after {previous}"));
         }
 
         let Some(token) = token else { return };
+        self.check_token_is_stored(op, key, token.number);
         for resource in resources {
             let greatest = self.safety.greatest_tokens.entry(resource).or_default();
             *greatest = token.number.max(*greatest);
+        }
+    }
+
+    /// Checks that a quorum has stored `token` for every resource, as proposed with this lock value. Nothing is exempt.
+    fn check_token_is_stored(&mut self, op: usize, key: &[u8], token: u64) {
+        let has_stored = |&master: &usize| {
+            let accepted = &self.nodes[master].master.accepted_tokens;
+            self.history.ops[op]
+                .resources
+                .iter()
+                .all(|resource| accepted.contains(&(LockId::new(resource, key), token)))
+        };
+        let masters: Vec<_> = self.masters().filter(has_stored).collect();
+        if masters.len() < self.quorum() {
+            self.violation(Violation::TokenNotStored, &[op], &format!("token {token} is only on masters {masters:?}"));
         }
     }
 
@@ -206,6 +242,7 @@ impl World {
         if Duration::from_millis(validity_ms) > remaining + since_computed {
             self.violation(
                 Violation::ValidityOverstated,
+                &[op],
                 &format!("op {op}: {validity_ms} ms, with {remaining:?} left"),
             );
         }
@@ -216,7 +253,11 @@ impl World {
         let ExtensionRecord { op, held_at_start, .. } = *extension;
         let arrived = self.count_grants(op, &extension.lock_state.key) - extension.grants_at_start;
         if held_at_start + arrived < self.quorum() && !self.is_renewed(op) && self.plan.assumptions_hold() {
-            self.violation(Violation::Revived, &format!("op {op} was on {held_at_start} masters and is extended"));
+            self.violation(
+                Violation::Revived,
+                &[op],
+                &format!("op {op} was on {held_at_start} masters and is extended"),
+            );
         }
     }
 

@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use crate::simulation::checks::leases::ExtensionRecord;
 use crate::simulation::client::driver::drift_ms;
 use crate::simulation::client::worker::Activity;
+use crate::simulation::faults::ViolatedAssumption;
 use crate::simulation::plan::{Sharing, chance, log_uniform};
 use crate::simulation::scenarios::Scenario;
 use crate::simulation::time::{MS, Nanos};
@@ -65,6 +66,9 @@ impl World {
             let outlasts_extension = self.random.random_bool(0.5);
             if outlasts_extension {
                 work_time = work_time.max(delay + ttl / 2);
+            }
+            if self.plan.violated_assumption == Some(ViolatedAssumption::DataLossWithLearningGuard) {
+                work_time = delay + self.plan.longest_ttl_ms() * MS;
             }
         }
         if self.plan.scenario == Scenario::ReleaseByOthers {

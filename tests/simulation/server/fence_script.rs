@@ -2,6 +2,7 @@
 
 use redlock::wire::fence::{ACQUIRE, BUMP};
 
+use crate::simulation::server::commands::LockId;
 use crate::simulation::server::master::{CommandEffect, Master, OOM, number};
 use crate::simulation::server::resp::{bulk, integer};
 use crate::simulation::time::{MS, Nanos, SECOND};
@@ -65,7 +66,7 @@ impl Master {
         let farthest = (self.time_us() + MINUTE_US).max(floor + 1_000_000);
         let accepted = script.accepts(token, floor) && token <= farthest;
         if accepted {
-            self.store(call.fence, token.to_string().as_bytes(), u64::MAX / 2);
+            self.store_token(call, token);
         }
         let ttl_ms = self.ttl_ms(call.lock).unwrap_or_default().max(ttl_ms);
         self.store(call.lock, call.key, ttl_ms);
@@ -75,14 +76,18 @@ impl Master {
 
     fn bump(&mut self, script: Script, call: &FenceCall<'_>, token: u64) -> (Vec<u8>, CommandEffect) {
         let (floor, greatest) = self.fences(call.fence);
-        if self.value(call.lock) != Some(call.key) {
-            return (reply(false, false, greatest), CommandEffect::Other);
-        }
-        let accepted = script.accepts(token, floor);
+        let is_held = self.value(call.lock) == Some(call.key);
+        let accepted = is_held && script.accepts(token, floor);
         if accepted {
-            self.store(call.fence, token.to_string().as_bytes(), u64::MAX / 2);
+            self.store_token(call, token);
         }
-        (reply(true, accepted, if accepted { token } else { greatest }), CommandEffect::Other)
+        let effect = CommandEffect::Bumped { resource: call.lock.to_vec(), key: call.key.to_vec(), token, accepted };
+        (reply(is_held, accepted, if accepted { token } else { greatest }), effect)
+    }
+
+    fn store_token(&mut self, call: &FenceCall<'_>, token: u64) {
+        self.store(call.fence, token.to_string().as_bytes(), u64::MAX / 2);
+        self.accepted_tokens.insert((LockId::new(call.lock, call.key), token));
     }
 
     /// Returns the number that a token must exceed, and the greatest token seen.

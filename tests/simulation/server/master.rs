@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use redlock::wire::script::{EXTEND, SHORTEN, UNLOCK, UNTRACK};
 use redlock::wire::shared::MARKER;
 
+use crate::simulation::server::commands::LockId;
 use crate::simulation::server::fence_script::Script;
 use crate::simulation::server::queue_script::{Queue, QueueCall};
 use crate::simulation::server::read_lock_script::ReadLockCall;
@@ -53,6 +54,8 @@ pub enum CommandEffect {
     Released { resource: Vec<u8>, key: Vec<u8>, gone: bool },
     /// A release that found its lock value, and shortened the TTL to this many milliseconds.
     Shortened { resource: Vec<u8>, key: Vec<u8>, ttl_ms: u64 },
+    /// The second fencing round: whether the token was accepted.
+    Bumped { resource: Vec<u8>, key: Vec<u8>, token: u64, accepted: bool },
     /// Rejected with an error.
     Rejected,
     /// Nothing that matters to a lock.
@@ -88,6 +91,8 @@ pub struct Master {
     pub tracks: bool,
     /// Each reader's deadline, by resource and lock value. Only valid while the resource has the readers' marker.
     pub readers: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, u64>>,
+    /// Every token that the master has ever stored, with the lock that proposed it. Only the checks read this.
+    pub accepted_tokens: BTreeSet<(LockId, u64)>,
     index: usize,
     starts: usize,
     started_at: Nanos,
@@ -107,6 +112,7 @@ impl Master {
             denies_wake_keys: false,
             tracks: true,
             readers: BTreeMap::new(),
+            accepted_tokens: BTreeSet::new(),
             index,
             starts: 0,
             started_at: 0,
