@@ -123,15 +123,15 @@ pub struct SteadyPlan {
 }
 
 /// What happened within one [`Window`].
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Counts {
     /// Indexed by client.
     acquisitions: Vec<u64>,
     commands: u64,
     /// Whether the first client still had its lease at the end.
     has_lease: bool,
-    /// Whether a lock has had two holders since the start of the run.
-    had_two_holders: bool,
+    /// Describes the first lock with two holders since the start of the run, if any.
+    two_holders: Option<String>,
 }
 
 impl Counts {
@@ -153,9 +153,7 @@ impl Window {
         let cost = faulty.cost() / normal.cost();
 
         let mut violations = Vec::new();
-        if normal.had_two_holders || faulty.had_two_holders {
-            violations.push("a lock has had two holders".to_owned());
-        }
+        violations.extend(normal.two_holders.iter().chain(&faulty.two_holders).cloned());
         if !faulty.has_lease {
             violations.push("the lease is lost".to_owned());
         }
@@ -179,7 +177,8 @@ impl Window {
 struct Holders {
     /// Whether each holder is a reader, by lock or permit and then by lock value.
     by_resource: BTreeMap<Vec<u8>, BTreeMap<Vec<u8>, bool>>,
-    had_two: bool,
+    /// Describes the first time that a lock had two holders.
+    first_conflict: Option<String>,
 }
 
 impl Holders {
@@ -188,7 +187,10 @@ impl Holders {
         assert!(target.names().contains(resource), "{} was not requested", resource.escape_ascii());
         let is_reader = target.role() == Some(Role::Reader);
         let holders = self.by_resource.entry(resource.clone()).or_default();
-        self.had_two |= holders.values().any(|&other_is_reader| !(is_reader && other_is_reader));
+        if let Some((rival, _)) = holders.iter().find(|&(_, &other_is_reader)| !(is_reader && other_is_reader)) {
+            let [name, rival, key] = [resource, rival, &held.lock_state.key].map(|bytes| bytes.escape_ascii());
+            self.first_conflict.get_or_insert_with(|| format!("{name} had two holders, with values {rival} and {key}"));
+        }
         holders.insert(held.lock_state.key.clone(), is_reader);
     }
 
@@ -235,10 +237,12 @@ impl SteadyPlan {
 
     /// Runs the scenario with and without its fault, and describes each violated rule.
     pub fn violations(self) -> Vec<String> {
+        let replay = format!("STEADY_SEED={} STEADY_SEEDS=1 cargo test --test simulation steady_state", self.seed);
         let mut violations = Vec::new();
         for ((window, normal), faulty) in WINDOWS.iter().zip(self.run(None)).zip(self.run(Some(self.fault))) {
             for violation in window.compare(&normal, &faulty) {
-                violations.push(format!("{violation} (measured {}): {self:?}, {faulty:?}", window.name));
+                let details = format!("{self:?}, {faulty:?}");
+                violations.push(format!("{violation} (measured {}): {details}\nreplay: {replay}", window.name));
             }
         }
         violations
@@ -273,7 +277,7 @@ impl SteadyPlan {
                     acquisitions,
                     commands: std::mem::take(&mut network.commands),
                     has_lease,
-                    had_two_holders: lock(&holders).had_two,
+                    two_holders: lock(&holders).first_conflict.clone(),
                 }
             };
             count_until(window.time.start);
@@ -457,8 +461,8 @@ fn around(mean: Nanos, context: &SessionContext) -> Duration {
 
 #[test]
 fn degraded_run_violates_the_rules() {
-    let normal = Counts { acquisitions: vec![50, 50], commands: 400, has_lease: true, had_two_holders: false };
-    let degraded = Counts { acquisitions: vec![9, 1], has_lease: false, ..normal };
+    let normal = Counts { acquisitions: vec![50, 50], commands: 400, has_lease: true, two_holders: None };
+    let degraded = Counts { acquisitions: vec![9, 1], has_lease: false, ..normal.clone() };
     for window in &WINDOWS {
         assert!(window.compare(&normal, &normal).is_empty());
         assert_eq!(
