@@ -34,6 +34,8 @@ good bad flaky flaky[0]: ; "{sys.executable}" -m pytest -p pytest_rerunfailures 
 rust: ; @echo 'test result: ok. 5 passed; 0 failed; 2 ignored; 0 measured; 7 filtered out; finished in 0.01s'
 lint: ; false
 test-nothing build: ; true
+test-rust: rust
+test-filtered: ; @echo 'test result: ok. 0 passed; 0 failed; 1 ignored; 0 measured; 7 filtered out; finished in 0.01s'
 nested: ; "{CI}/total" 'rust | lint'
 """
 
@@ -64,6 +66,9 @@ def test_summary_lists_each_step(tmp_path):
         (["flaky"], 1, "4 passed, 4 rerun, 1 error"),
         (["nested rust"], 1, "10 passed, 4 skipped, 1 error"),
         (["test-nothing"], 1, "1 error"),
+        (["test-rust"], 0, "5 passed, 2 skipped"),
+        (["test-rust test-nothing"], 1, "5 passed, 2 skipped, 1 error"),
+        (["test-rust | test-filtered"], 1, "5 passed, 3 skipped, 1 error"),
         (["build"], 0, "no tests ran"),
     ],
 )
