@@ -6,6 +6,7 @@ Requires the wheel and access to PyPI.
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -43,7 +44,7 @@ def python(tmp_path_factory):
 
 def pip(python, *words):
     done = subprocess.run([python, "-m", "pip", *words, "--quiet"], capture_output=True, text=True, check=False)
-    if done.returncode and NO_NETWORK.search(done.stderr):
+    if done.returncode and NO_NETWORK.search(done.stderr) and not os.environ.get("CI"):
         pytest.skip("PyPI cannot be reached")
     assert done.returncode == 0, done.stderr
 
@@ -160,7 +161,7 @@ def lengthen_short_ttls(source):
 
 
 @pytest.mark.timing
-def test_redlock_fifo_suite(python, tmp_path):
+def test_redlock_fifo_suite(python, tmp_path, capsys, pytestconfig):
     pip(python, "download", "--no-deps", "--no-binary", ":all:", "--dest", str(tmp_path), FIFO)
     with tarfile.open(next(tmp_path.glob("*.tar.gz"))) as archive:
         archive.extractall(tmp_path, filter="data")
@@ -171,5 +172,7 @@ def test_redlock_fifo_suite(python, tmp_path):
     # The tests expect to wake up within 30 ms, so they may need several attempts.
     for _ in range(4):
         if failed:
+            with capsys.disabled():
+                pytestconfig.get_terminal_writer().line(f"\nRETRY {', '.join(sorted(failed))}")
             failed = fifo(python, source, *failed)[1]
     assert not failed
