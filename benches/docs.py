@@ -6,15 +6,11 @@ import io
 import json
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from .results import OURS, RESULTS, Cell, Row
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
 
 ROOT = Path(__file__).parents[1]
 COLORS = "#D55E00", "#E69F00", "#0072B2", "#009E73", "#CC79A7"  # Wong's palette, which suits color-blind readers
@@ -30,11 +26,19 @@ def table(rows: list[Row], libraries: list[str]) -> str:
     return re.sub(r"(?<=\d) (?=m?s\b)", "\N{NO-BREAK SPACE}", text)
 
 
-def summary(rows: list[Row], best: Callable[..., str]) -> str:
-    """Return a table for the README: this library, redlock-py, and every other library that wins a row."""
-    winners = {best(row.cells, key=lambda name, row=row: row.cells[name].value) for row in rows}
-    shown = (winners | {OURS, "redlock-py"}) - {f"{OURS} asyncio"}
-    return table(rows, [name for name in libraries_of(rows) if name in shown])
+def summaries(tables: dict[str, list[Row]]) -> dict[str, str]:
+    """Return the README's tables, by their marks. Rows are selected by their scenario, never by their result.
+
+    The README shows `lock()` without contention and with one failed server of three, and contention on one server with
+    5 ms blocks.
+    """
+    failures = [row for row in tables["outage"] if "1 of 3 servers" in row.title]
+    lock = [row for row in tables["free"] + failures if "redlock-py" in row.cells]
+    contention = [row for row in tables["contention"] if "redis-py" in row.cells and "5 ms block" in row.title]
+    return {
+        mark: table(rows, [name for name in libraries_of(rows) if name != f"{OURS} asyncio"])
+        for mark, rows in (("lock", lock), ("contention", contention))
+    }
 
 
 def libraries_of(rows: list[Row]) -> list[str]:
@@ -78,12 +82,8 @@ def main() -> None:
     for scenario, rows in tables.items():
         insert("docs/performance.md", scenario, table(rows, libraries_of(rows)))
     insert("docs/performance.md", "run", f"All figures are from one run of {results['run']}.")
-    # The README shows every `lock()` row, and contention on one server.
-    latencies = tables["free"] + tables["outage"]
-    contention = [row for row in tables["contention"] if "redis-py" in row.cells]
-    insert("README.md", "lock", summary([row for row in latencies if "redlock-py" in row.cells], min))
-    insert("README.md", "success", summary(tables["simultaneous"] + tables["rollout"], max))
-    insert("README.md", "contention", summary(contention, max))
+    for mark, text in summaries(tables).items():
+        insert("README.md", mark, text)
 
 
 if __name__ == "__main__":
