@@ -7,8 +7,8 @@
 //! 2. Send `SET resource value NX PX ttl` to all masters in parallel.
 //! 3. Process the replies as they arrive. The lock is acquired as soon as a majority has replied `OK`, provided that
 //!    the validity, `ttl − elapsed − drift`, is positive ([`quorum`]).
-//! 4. Otherwise, release on every master, wait, and retry with a new lock value ([`key`]). `lock()` waits for a fixed
-//!    delay, plus a random one after a split vote. Other calls normally wait in a queue.
+//! 4. Otherwise, release on every master, wait, and retry with a new lock value ([`key`]). `lock()` sleeps for
+//!    `retry_delay` plus up to a tenth, and settles a split vote without sleeping. Other calls normally wait in a queue.
 //! 5. To release, delete the key on every master where the value is still ours ([`wire::script`]).
 //!
 //! The engine never blocks, sleeps or starts a thread. An [`engine::Session`] reports the file descriptors and the
