@@ -13,7 +13,7 @@ use crate::net::tls::TlsSettings;
 use crate::runtime::Handle;
 use crate::timing::REPLY_TIMEOUT;
 
-/// The connect timeout if the caller does not set one, and the minimum time for all steps of opening a connection.
+/// The connect timeout if the caller does not set one, and the lower bound of [`Endpoint::setup_timeout`].
 /// Connecting may take longer than a round.
 const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

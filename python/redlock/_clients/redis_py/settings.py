@@ -88,7 +88,8 @@ def _cluster_connection_settings(client: Any, nodes: Any) -> ConnectionSettings:
 
     if is_async_client(client):
         kwargs = dict(client.connection_kwargs)
-        connection_class = kwargs.pop("connection_class", None) or imported_asyncio().Connection  # redis-py 4.3
+        # redis-py 4.3 omits the default class.
+        connection_class = kwargs.pop("connection_class", None) or imported_asyncio().Connection
     else:
         connection_class, kwargs = connection_settings(default_node_client(nodes))
 
