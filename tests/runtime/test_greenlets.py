@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from support.locks import TTL, manager, nothing_left, occupy, with_long_timeout
+from support.locks import HANG_TIMEOUT, TTL, manager, nothing_left, occupy, with_long_timeout
 from support.programs import run, source_of
 
 LIBRARIES = {
@@ -517,3 +517,92 @@ say(losses[0].name)
         masters(1),
     )
     assert output == ["r"]
+
+
+# In these three tests, a finalizer yields, and another greenlet is the first to call the library during the collection.
+def test_yielding_finalizer_exits_block_without_crash(program, masters, monkeypatch):
+    """Python 3.10 and 3.11 crash if the exit writes a context variable. See leases/test_finalizers.py."""
+    servers = masters(1)
+    monkeypatch.setenv("PYTHONMALLOC", "debug")  # makes a use after free crash reliably
+    source = """
+import contextvars, gc
+variable = contextvars.ContextVar("application")
+mutex = dlm.mutex("r")  # keeps the lease alive, whose weakref callback would otherwise be the first call
+
+def body():
+    with mutex:
+        try:
+            yield
+        finally:
+            join(spawn(lambda: dlm.unlock(dlm.lock("other", 20_000))))
+
+gc.freeze()
+for allocations in range(1, 13):
+    gc.disable()
+    cycle = [body()]
+    next(cycle[0])
+    cycle.append(cycle)
+    del cycle
+    gc.set_threshold(gc.get_count()[0] + allocations)
+    gc.enable()
+    tokens = [variable.set(number) for number in range(50)]  # kept, so that the allocations add up
+    gc.collect()
+"""
+    program(source, map(with_long_timeout, servers))
+    nothing_left(servers)
+
+
+COLLECT = """
+import gc
+class Cycle:
+    def __del__(self):
+        finalize()
+
+def collect():
+    cycle = Cycle()
+    cycle.itself = cycle
+    del cycle
+    gc.collect()
+"""
+
+
+def test_read_blocks_nest_while_finalizer_yields(program, masters):
+    source = f"""
+{COLLECT}
+rw = dlm.rwlock("r", timeout={HANG_TIMEOUT})
+
+def write():
+    with rw.write:
+        say("written")
+
+def read():
+    with rw.read:
+        writer = spawn(write)
+        while not dlm.status("r").waiting:
+            sleep(0.005)
+        with rw.read:
+            say("nested")
+    join(writer)
+
+def finalize():
+    join(spawn(read))
+
+collect()
+"""
+    assert program(source, map(with_long_timeout, masters(1))) == ["nested", "written"]
+
+
+def test_yielding_finalizer_releases_reentrant_mutex(program, masters):
+    source = f"""
+{COLLECT}
+mutex = dlm.mutex("r", reentrant=True)
+
+def finalize():
+    join(spawn(dlm.locked, "other"))
+    mutex.release()
+
+join(spawn(mutex.acquire))
+collect()
+say(dlm.locked("r"))
+"""
+    assert program(source, map(with_long_timeout, masters(1))) == ["False"]

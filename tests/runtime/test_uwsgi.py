@@ -87,6 +87,27 @@ def application(environ, respond):
     return [pid.encode()]
 """
 
+# A worker that waits through gevent's hub. With threads patched too, such a worker crashes even without this library.
+PATCHED = """
+from gevent import monkey; monkey.patch_all(thread=False)
+import atexit, gc, os, pathlib
+import gevent
+from redlock import Redlock
+
+dlm = Redlock(os.environ["MASTERS"].split())
+
+@atexit.register
+def last_handler():
+    gc.collect()
+    pathlib.Path(__file__).with_name(str(os.getpid())).write_text("finished")
+
+def application(environ, respond):
+    respond("200 OK", [])
+    gevent.sleep(0.001)
+    with dlm.mutex("r"):
+        return [str(os.getpid()).encode()]
+"""
+
 
 @contextlib.contextmanager
 def serving(source, servers, folder, *options):
@@ -112,6 +133,16 @@ def serving(source, servers, folder, *options):
             raise
         uwsgi.send_signal(signal.SIGINT)
     assert not re.search("Traceback|panicked|Segmentation Fault|killed by signal", log.read_text()), log.read_text()
+
+
+def assert_recycles_cleanly(source, servers, folder, *options):
+    """Have uWSGI replace a worker, and check that its exit handlers finished and that no lock is left."""
+    with serving(source, servers, folder, "--max-requests=2", "--min-worker-lifetime=0", *options) as get:
+        pid = get("first")
+        assert get("second") == pid
+        assert get("third") != pid
+    assert (folder / pid).read_text() == "finished"
+    nothing_left(servers)
 
 
 def test_renewal_survives_worker_recycling(servers, tmp_path):
@@ -146,11 +177,8 @@ def test_workers_serve_after_prefork_acquire(servers, tmp_path, manager, last_li
     ],
 )
 def test_recycled_worker_exits_cleanly(masters, tmp_path, request_code, threads):
-    servers = masters(1)
-    source = RECYCLED.format(request=request_code)
-    with serving(source, servers, tmp_path, "--max-requests=2", "--min-worker-lifetime=0", *threads) as get:
-        pid = get("first")
-        assert get("second") == pid
-        assert get("third") != pid
-    assert (tmp_path / pid).read_text() == "finished"
-    nothing_left(servers)
+    assert_recycles_cleanly(RECYCLED.format(request=request_code), masters(1), tmp_path, *threads)
+
+
+def test_recycled_gevent_worker_collects_in_exit_handler(masters, tmp_path):
+    assert_recycles_cleanly(PATCHED, masters(1), tmp_path)
