@@ -8,8 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import Lock, LockLost, QuorumUnavailable, Redlock
-from support.locks import TTL, take
+from redlock import Lock, LockContended, LockLost, QuorumUnavailable, Redlock
+from support.locks import TTL, occupy, take
+from support.servers import wait_until
 
 # Each call, with its duration in seconds by default and with `socket_timeout=1.5`.
 CALLS = {
@@ -48,3 +49,20 @@ def test_calls_take_as_long_as_documented(spawn):
     with ThreadPoolExecutor(len(prepared)) as pool:
         running = {case: pool.submit(duration, *arguments) for case, arguments in prepared.items()}
     assert {case: call.result() for case, call in running.items()} == pytest.approx(expected, abs=0.4)
+
+
+@pytest.mark.one_python
+@pytest.mark.timing
+def test_queued_call_overruns_timeout_as_documented(spawn):
+    """The worst case: the holder's lock is due to expire just before the timeout, so the call starts a last round."""
+    server = spawn()
+    dlm = Redlock([server.url])
+    occupy([server], ttl=900)
+    with ThreadPoolExecutor() as pool:
+        start = time.monotonic()
+        waiting = pool.submit(take, dlm, timeout=1)
+        wait_until(server.waiters)
+        time.sleep(0.3)  # for the call to read the lock's TTL
+        server.freeze()
+    assert isinstance(waiting.exception(), LockContended | QuorumUnavailable)
+    assert 1.2 < time.monotonic() - start < 1.8
