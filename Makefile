@@ -1,5 +1,5 @@
-# Requires Python >= 3.10, Rust and make. Everything else is installed from PyPI and crates.io into .venv, .venvs and
-# target.
+# Requires Python >= 3.10, Rust and make. Everything else is installed from PyPI, crates.io and (for `make check`) npm
+# into .venv, .venvs and target.
 # Stay compatible with make 3.81 and bash 3.2, which macOS ships.
 
 SHELL := bash
