@@ -559,27 +559,6 @@ def test_contended_lock_only_makes_its_attempts(run, masters):
     assert not any("TRACKING" in command for command in commands)
 
 
-WAITING_THREADS = """
-import sys, threading
-from redlock import Redlock
-dlm = Redlock(sys.argv[1:], 5)
-threads = [threading.Thread(target=dlm.lock, args=("r", 20_000)) for _ in range(200)]
-for thread in threads:
-    thread.start()
-"""
-
-
-@pytest.mark.timing
-def test_waiting_threads_need_no_more_connections(redlock_py, masters, make_proxy):
-    (server,) = masters(1)
-    occupy([server])
-    theirs, ours = make_proxy(server), make_proxy(server)
-    for python, proxy in (redlock_py, theirs), (sys.executable, ours):
-        proxy.delay = 0.01
-        subprocess.run([python, "-c", WAITING_THREADS, proxy.url], capture_output=True, timeout=120, check=True)
-    assert 0 < len(ours.links) <= len(theirs.links)
-
-
 BUSY_WORKER = """
 import sys, time
 from redlock import Redlock

@@ -36,6 +36,23 @@ def test_retries_use_one_connection_and_no_thread(server, make_proxy):
     assert (proxy.sets, len(proxy.links)) == (5, 1)
 
 
+def test_waiting_threads_need_no_more_connections(server, make_proxy):
+    """Only concurrent attempts need a connection each. These threads attempt one at a time, and then sleep."""
+    proxy = make_proxy(server)
+    source = """
+    dlm = Redlock(sys.argv[1:], 2, 600)
+    for count in range(1, 51):
+        threading.Thread(target=dlm.lock, args=("r", 20_000), daemon=True).start()
+        while dlm.stats().waiting < count:
+            time.sleep(0.001)
+    say("waiting")
+    hear()
+    """
+    with Program(source, with_long_timeout(proxy).url) as program:
+        assert program.hear() == "waiting"
+        assert 1 <= sum(link.open for link in proxy.links) <= 2  # a second one replaces a connection that stalls
+
+
 @pytest.mark.parametrize("has_custom_values", [False, True])
 @pytest.mark.timing
 def test_retries_get_past_lost_handshake(server, make_proxy, has_custom_values):
