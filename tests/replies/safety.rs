@@ -1,15 +1,16 @@
 //! The safety rules of a round. Each rule is checked on every [`Path`] that gives a holder a new deadline, because
-//! acquisitions and extensions do not share their code.
+//! acquisitions and extensions do not share their code. Releases have their own section at the end.
 
 use std::pin::pin;
 
-use futures_util::future::select;
+use futures_util::future::{AbortHandle, Abortable, select};
 use redlock::clock::Instant;
 use redlock::engine::extend::{ExtendRequest, extend};
 use redlock::engine::renew::run_renewals;
 use redlock::engine::request::Role;
 use redlock::engine::shared_lease::{Listener, SharedLease};
 use redlock::lease::{Lease, Reason, Ttl};
+use redlock::timing::{MAX_RESEND_DELAY, RELEASE_TIMEOUT};
 use tokio::sync::Notify;
 
 use super::dialogs::Dialog;
@@ -524,4 +525,106 @@ fn second_token_must_be_accepted_for_every_name() {
     assert_eq!(token_after_second_round(&["r", "s"], &[&[ACCEPTED, ACCEPTED]]), Some(901));
     assert_eq!(token_after_second_round(&["r", "s"], &[&[ACCEPTED, TOKEN_TOO_LOW]]), None);
     assert_eq!(token_after_second_round(&["r", "s"], &[&[LOCK_LOST, ACCEPTED]]), None);
+}
+
+// ---- Releases ----
+
+/// The holder of a lease that every master has granted with the [`LONG`] TTL.
+struct Holder {
+    dialog: Dialog,
+    lease: Arc<SharedLease>,
+}
+
+impl Holder {
+    /// Acquires the lease, and lets `age` pass.
+    fn after(age: Duration, setup: &Setup) -> Self {
+        let mut round = Round::begin(Path::Acquisition, setup);
+        let held = round.grant_everywhere(setup);
+        round.pause(age);
+        let state = Lease::new(LONG, held.expires_at);
+        let lease = SharedLease::new(held.lock_state, majority(setup.masters), state, Arc::<Attempts>::default());
+        Self { dialog: round.dialog, lease: Arc::new(lease) }
+    }
+
+    /// Starts the release. The returned handle stops it, as when the holder's event loop is closed.
+    fn release(&mut self) -> AbortHandle {
+        let lease = Arc::clone(&self.lease);
+        let (handle, registration) = AbortHandle::new_pair();
+        let session = &self.dialog.harness.session;
+        session.spawn(|masters| async move { _ = Abortable::new(lease.release(&masters), registration).await });
+        self.dialog.harness.turn();
+        handle
+    }
+
+    /// Lets time pass without any reply, and fires the engine's timers as they become due.
+    fn run_for(&mut self, duration: Duration) {
+        let end = self.now().after(duration);
+        let harness = &mut self.dialog.harness;
+        harness.turn();
+        while harness.world.now() < end {
+            harness.world.advance_to(harness.session.wait().deadline.map_or(end, |deadline| deadline.min(end)));
+            harness.turn();
+        }
+    }
+
+    fn now(&self) -> Instant {
+        self.dialog.harness.world.now()
+    }
+
+    fn loss(&self) -> Option<Reason> {
+        self.lease.with(|state| state.loss())
+    }
+}
+
+#[test]
+fn release_waits_for_slow_master_that_decides_loss() {
+    for setup in Setup::in_both_modes(3) {
+        for (last_reply, loss) in [("0", Some(Reason::Expired)), ("1", None)] {
+            let mut holder = Holder::after(Duration::ZERO, &setup);
+            holder.release();
+            holder.dialog.expect(0, &[("EVAL", "0")]);
+            holder.dialog.expect(1, &[("EVAL", "1")]);
+            holder.run_for(DELAY);
+            holder.dialog.expect(2, &[("EVAL", last_reply)]);
+            assert_eq!(holder.loss(), loss, "{last_reply}");
+        }
+    }
+}
+
+#[test]
+fn read_from_demoted_master_does_not_hide_loss() {
+    let mut holder = Holder::after(AGE, &Setup::with_masters(1));
+    holder.release();
+    holder.dialog.expect(0, &[("GET r", "KEY"), ("EVAL", "-READONLY You can't write against a read only replica.")]);
+    holder.run_for(DELAY);
+    holder.dialog.expect(0, &[("EVAL", "0")]);
+    assert_eq!(holder.loss(), Some(Reason::Expired));
+}
+
+#[test]
+fn release_is_retried_until_key_expires() {
+    let mut holder = Holder::after(Duration::ZERO, &Setup::with_masters(1));
+    let start = holder.now();
+    let mut last_attempt = start;
+    holder.release();
+    while holder.now().since(start) < LONG.duration() {
+        if holder.dialog.next(0).is_some() {
+            holder.dialog.expect(0, &[("EVAL", "-LOADING Redis is loading the dataset in memory")]);
+            last_attempt = holder.now();
+        }
+        holder.run_for(DELAY);
+    }
+    assert!(holder.now().since(last_attempt) < 2 * MAX_RESEND_DELAY, "gave up after {:?}", last_attempt.since(start));
+    assert_eq!(holder.loss(), None);
+}
+
+#[test]
+fn driver_resends_release_that_holder_abandoned() {
+    let mut holder = Holder::after(Duration::ZERO, &Setup::with_masters(1));
+    holder.release().abort();
+    holder.dialog.harness.world.open(0, Connection::end);
+    let (lease, due) = (Arc::clone(&holder.lease), holder.now());
+    holder.dialog.harness.session.spawn(|masters| async move { lease.ensure_release(&masters, due).await });
+    holder.run_for(RELEASE_TIMEOUT + DELAY);
+    holder.dialog.expect(0, &[("EVAL", "1")]);
 }
