@@ -242,7 +242,6 @@ def test_signal_while_waiting_leaves_no_key(masters, number):
     nothing_left(servers)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_signal_while_printing_key_releases_lock(masters, number):
     servers = masters(3)
