@@ -182,8 +182,12 @@ mod tests {
         for other in others {
             assert!(!Arc::ptr_eq(&one, &get(&cache, other)));
         }
-        let guarded = cache.get(vec![Arc::new(endpoint(1))], Guards::new(true, 0));
-        assert!(!Arc::ptr_eq(&one, &guarded));
+        let guarded = |guards| cache.get(vec![Arc::new(endpoint(1))], guards);
+        let mut replicated = Guards::default();
+        replicated.min_replicas = 1;
+        assert!(!Arc::ptr_eq(&one, &guarded(replicated)));
+        assert!(!Arc::ptr_eq(&one, &guarded(Guards::new(true, 0))));
+        assert!(!Arc::ptr_eq(&guarded(Guards::new(true, 1000)), &guarded(Guards::new(true, 60_000))));
         let twice = cache.get(vec![Arc::new(endpoint(1)), Arc::new(endpoint(2))], Guards::default());
         assert!(!Arc::ptr_eq(&one, &twice));
     }

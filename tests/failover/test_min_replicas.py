@@ -97,7 +97,6 @@ def test_backfilled_master_requires_replica_ack(pair, spawn):
     assert lease.lost.wait(HANG_TIMEOUT)
 
 
-@pytest.mark.slow
 @pytest.mark.all_server_kinds
 def test_cli_requires_replica_ack(pair):
     """The second extension adds no time, and has a new connection. `WAIT` would confirm it if it wrote nothing."""
