@@ -105,8 +105,10 @@ def test_one_connection_per_node(cluster):
 def test_listing_several_nodes_of_one_cluster_is_an_error(interface, cluster, caplog):
     """The nodes share one vote, and would never reach a majority."""
     dlm = interface.redlock([node.url for node in cluster.nodes])
+    start = time.monotonic()
     with pytest.raises(QuorumUnavailable, match="a cluster counts as one server, so list only one node"):
-        dlm.mutex("r").acquire()
+        dlm.mutex("r").acquire(timeout=HANG_TIMEOUT)
+    assert time.monotonic() - start < HANG_TIMEOUT  # the call did not wait for its timeout
     assert dlm.lock("r", TTL) is False
     assert "in the same cluster as" in caplog.text
     nothing_left(cluster.nodes)
