@@ -80,6 +80,14 @@ def test_grant_from_replaced_master_does_not_count(scripted, masters, sentinel_c
     assert new.get("r") == lock.key
 
 
+def test_open_connection_does_not_vote_without_sentinel(fake_sentinel, masters):
+    sentinel = fake_sentinel(*masters(1))
+    dlm = Redlock([sentinel_url(sentinel)], 3, 0.02)
+    assert dlm.lock("a", TTL)
+    sentinel.stop()
+    assert dlm.lock("b", TTL) is False
+
+
 @pytest.mark.slow
 def test_master_votes_only_while_a_sentinel_responds(sentinel_group, make_proxy):
     first, second = map(make_proxy, sentinel_group.sentinels[:2])
@@ -210,11 +218,17 @@ def test_sentinel_auth_failure_does_not_abort_wait_for_full_master(fake_sentinel
     assert "NOAUTH" not in str(caught.value)
 
 
-def test_master_credentials_are_not_sent_to_sentinels(fake_sentinel, masters):
+@pytest.mark.parametrize("source", ["URL", pytest.param("provider", marks=needs_option("credential_provider"))])
+def test_master_credentials_are_not_sent_to_sentinels(fake_sentinel, masters, source):
     (server,) = masters(1)
     sentinel = fake_sentinel(server)
     place = f"{sentinel.host}:{sentinel.port}/{SERVICE}"
-    Redlock([f"redis+sentinel://user:canary-master@{place}"], 1).lock("r", TTL)
+    if source == "URL":
+        item = f"redis+sentinel://user:canary-master@{place}"
+    else:
+        provider = redis.UsernamePasswordCredentialProvider("user", "canary-master")
+        item = RedisPySentinel([(sentinel.host, sentinel.port)]).master_for(SERVICE, credential_provider=provider)
+    Redlock([item], 1).lock("r", TTL)
     assert sentinel.named("SENTINEL")
     assert not any(b"canary-master" in word for command in sentinel.commands for word in command.words)
 
