@@ -325,8 +325,9 @@ CANARY = "canary-7b1e"
     ],
     ids=lambda words: words[0],
 )
-@pytest.mark.slow
-@pytest.mark.parametrize("state", ["right", "wrong", "no hello", "down", "bad"])
+@pytest.mark.parametrize(
+    "state", ["no hello", *(pytest.param(each, marks=pytest.mark.slow) for each in ("right", "wrong", "down", "bad"))]
+)
 def test_subcommands_never_print_password(spawn, words, state):
     # Without HELLO, the server's error quotes the arguments, including the credentials.
     options = ["--rename-command", "HELLO", ""] if state == "no hello" else []

@@ -102,14 +102,18 @@ def test_release_after_expiry_raises_and_warns(servers, dlm, caplog):
 
 def test_lock_value_is_not_in_reprs_errors_or_logs(servers, dlm, caplog):
     caplog.set_level("DEBUG")
-    lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
+    lease = take(dlm, "r", ttl=TTL_SECONDS)
+    lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
+    wait_until(lambda: 'extend "r": extended' in caplog.text)
+    status = dlm.status("r")
     occupy(servers)
     with pytest.raises(LockLost) as caught:
         lease.extend()
     with pytest.raises(LockLost):
         lease.release()
-    shown = f"{lease!r} {lease.lost!r} {caught.value!r} {dlm.status('r')!r} {dlm.stats()!r} {caplog.text}"
-    assert lease.key.decode() not in shown
+    shown = f"{lease!r} {lease.lost!r} {caught.value!r} {status!r} {dlm.stats()!r} {caplog.text}"
+    random_part = lease.key.decode().rpartition("/")[2]
+    assert random_part not in shown
 
 
 # -- waiting and failing -----------------------------------------------------------------------------------------------

@@ -186,15 +186,14 @@ def test_credentials_not_sent_to_untrusted_server(masters, logged, authority, ot
     assert_secret(logged())
 
 
-@pytest.mark.slow
 @pytest.mark.one_python
 def test_tls_url_never_sends_plaintext_credentials(masters, make_proxy, logged):
     (server,) = masters(1)
     restrict(server)
     proxy = make_proxy(server)
-    dlm = Redlock([url_of(proxy, "rediss")], 2, 0.02)
+    dlm = Redlock([url_of(proxy, "rediss") + "?socket_timeout=0.2"], 2, 0.02)
     assert dlm.lock("lock:a", TTL) is False
-    assert proxy.sent > 0
+    wait_until(lambda: proxy.sent)
     assert_secret(logged(), *(bytes(link.sent).decode("latin-1") for link in proxy.links))
 
 

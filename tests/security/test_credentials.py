@@ -140,7 +140,6 @@ def test_asyncio_manager_calls_provider(three, timed):
         ((USER, "canary"), "authentication failed"),
     ],
 )
-@pytest.mark.slow
 def test_provider_error_is_reported_and_redacted(three, caplog, result, text):
     servers, tokens = three
     dlm = Redlock(

@@ -109,6 +109,18 @@ fn server_of(leaf: &Leaf, versions: &[&'static SupportedProtocolVersion]) -> Ser
         .unwrap()
 }
 
+/// Returns a server that presents `certificate`, but signs the handshake with the key of `signer`.
+fn server_presenting(
+    certificate: CertificateDer<'static>,
+    signer: &Leaf,
+    version: &'static SupportedProtocolVersion,
+) -> ServerConfig {
+    let key = ring::default_provider().key_provider.load_private_key(signer.key_der()).unwrap();
+    let mut server = server_of(signer, &[version]);
+    server.cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key)));
+    server
+}
+
 fn handshake(settings: &TlsSettings, name: &str, server: ServerConfig) -> Outcome {
     let (near, far) = tokio::io::duplex(1 << 16);
     let acceptor = TlsAcceptor::from(Arc::new(server));
@@ -242,6 +254,18 @@ fn hostname_mismatch_is_rejected_if_checked() {
 }
 
 #[test]
+fn copied_certificate_is_rejected_without_its_key() {
+    let ca = ca("ours");
+    let genuine = leaf(&ca, &["redis.test"]);
+    let impostor = leaf(&ca, &["impostor.test"]);
+    for version in [&TLS12, &TLS13] {
+        let server = server_presenting(genuine.certificate.der().clone(), &impostor, version);
+        let error = handshake(&trusting(&ca), "redis.test", server).0.unwrap_err();
+        assert!(error.to_string().contains("BadSignature"), "{error}");
+    }
+}
+
+#[test]
 fn expired_certificate_is_rejected() {
     let ca = ca("ours");
     for check_hostname in [true, false] {
@@ -328,14 +352,7 @@ fn no_verify_does_not_parse_certificate() {
     let settings = TlsSettings { verify: false, ..TlsSettings::default() };
     let held = leaf(&ca("unknown"), &["redis.test"]);
     for version in [&TLS12, &TLS13] {
-        let provider = ring::default_provider();
-        let key = provider.key_provider.load_private_key(held.key_der()).unwrap();
-        let pair = CertifiedKey::new(vec![CertificateDer::from(b"anything".to_vec())], key);
-        let server = ServerConfig::builder_with_provider(Arc::new(provider))
-            .with_protocol_versions(&[version])
-            .unwrap()
-            .with_no_client_auth()
-            .with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
+        let server = server_presenting(CertificateDer::from(b"anything".to_vec()), &held, version);
         let (client, _) = handshake(&settings, "redis.test", server);
         assert!(client.is_ok(), "{client:?}");
     }
