@@ -93,7 +93,7 @@ def test_renewal_follows_ttl_and_keeps_min_hold(servers):
     [
         (3, "os.kill(os.getpid(), 9)"),
         pytest.param(3, "", marks=pytest.mark.slow),
-        pytest.param(600, "", marks=pytest.mark.slow),
+        (600, ""),
     ],
 )
 def test_min_hold_survives_process_exit(servers, ttl, end):
