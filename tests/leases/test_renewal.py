@@ -22,7 +22,19 @@ import pytest
 from redlock import LockLost, QuorumUnavailable
 from redlock._redlock import now
 from support.interface import Blocking
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, flush, held, manager, nothing_left, occupy, take, warm
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL,
+    TTL_SECONDS,
+    flush,
+    held,
+    manager,
+    nothing_left,
+    occupy,
+    take,
+    warm,
+    with_long_timeout,
+)
 from support.programs import Program, run
 from support.servers import Server, wait_until
 
@@ -78,6 +90,36 @@ def test_renewal_keeps_lock_beyond_ttl(servers, dlm):
     assert not lease.lost
     assert dlm.stats().lost == 0
     nothing_left(servers)
+
+
+@pytest.mark.parametrize("delegates", [False, True], ids=["native", "custom client"])
+@pytest.mark.parametrize("event", ["extension", "reconnection", "close"])
+def test_renewal_and_loss_detection_continue_after(interface, masters, make_proxy, event, delegates):
+    (server,) = masters(1)
+    proxy = make_proxy(server)
+    dlm = interface.manager([with_long_timeout(proxy)], delegates=delegates)
+    notified = threading.Event()
+    lease = take(dlm, ttl=600, on_lost=lambda _: notified.set())
+
+    def keep_renewal_due():
+        if lease.remaining > 300:  # also after a late reply to an earlier renewal
+            lease._state.advance(lease.remaining - 300)
+
+    def await_renewal():
+        server.admin.expire("r", 300)
+        wait_until(lambda: keep_renewal_due() or server.admin.ttl("r") > 300)
+
+    await_renewal()
+    if event == "extension":
+        lease.extend(500)
+    elif event == "reconnection":
+        proxy.reset()
+    else:
+        dlm.aclose() if interface.is_async else dlm.close()
+    await_renewal()
+
+    occupy([server])
+    wait_until(lambda: keep_renewal_due() or notified.is_set())
 
 
 @pytest.mark.timing
@@ -255,7 +297,9 @@ def test_renewal_detects_loss(servers, dlm, fault, reason, text, left):
     wait_until(lambda: held(servers) == [left] * 3, 2)
 
 
-def test_on_lost_runs_only_on_loss_and_may_raise(servers, dlm, caplog):
+def test_on_lost_runs_only_on_loss_and_may_raise(servers, dlm, caplog, monkeypatch):
+    # The engine must report the loss. The periodic check would find it too, but possibly after the lock has expired.
+    monkeypatch.setattr("redlock._core.registry.Registry._collect_check_events", lambda *_: [])
     notified = []
     leases = [
         take(dlm, "a", ttl=TTL_SECONDS, on_lost=lambda _: 1 / 0),
@@ -538,7 +582,6 @@ NO_THREADS = """
 """
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="resource limits are platform-specific")
 def test_lock_is_released_if_event_thread_cannot_start(servers):
     """No thread can be started, as when the process limit is reached."""
@@ -606,7 +649,6 @@ can_be_limited = pytest.mark.skipif(
 )
 
 
-@pytest.mark.slow
 @can_be_limited
 def test_lock_is_released_if_driver_cannot_start(masters):
     (server,) = masters(1)

@@ -7,12 +7,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import subprocess
+import sys
 import threading
 import time
 
 import pytest
 
 from redlock import AsyncRedlock, LockLost, Redlock
+from redlock._redlock import now
 from support.locks import amanager, atake, take
 
 pytestmark = pytest.mark.one_python
@@ -31,7 +34,18 @@ def url_list(servers):
     return [server.url for server in servers]
 
 
-@pytest.mark.slow
+@pytest.mark.linux("time namespaces")
+def test_clock_includes_suspended_time():
+    """In this time namespace, the machine appears to have been suspended for another hour."""
+    unshare = "unshare --map-root-user --time --boottime=3600 --fork"
+    if subprocess.getstatusoutput(f"{unshare} true")[0] != 0:
+        pytest.skip("cannot create a time namespace")
+    before = now()
+    source = "from redlock._redlock import now; print(now())"
+    output = subprocess.check_output([*unshare.split(), sys.executable, "-c", source], timeout=60)
+    assert float(output) > before + 3600
+
+
 def test_suspend_wakes_thread_waiting_on_lost(servers):
     lease = take(Redlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)
     waiter = threading.Thread(target=lease.lost.wait, daemon=True)
@@ -55,7 +69,6 @@ def test_suspend_cancels_async_block(servers):
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_suspend_wakes_task_waiting_on_lost(servers):
     async def main():
         lease = await atake(AsyncRedlock(url_list(servers)), "r", ttl=TTL_SECONDS, renew=False)

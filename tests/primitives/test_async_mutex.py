@@ -29,6 +29,22 @@ def test_unawaited_locked_has_no_truth_value():
         bool(AsyncRedlock(MemoryServers()).mutex("r").locked())
 
 
+def test_every_reentrant_level_raises_on_loss():
+    masters = MemoryServers()
+    mutex = AsyncRedlock(masters).mutex("r", reentrant=True)
+
+    async def main():
+        await mutex.acquire()
+        await mutex.acquire()
+        masters.lose("r")
+        for call in (mutex.acquire, mutex.release, mutex.release):
+            with pytest.raises(LockLost):
+                await call()
+        assert mutex.lease is None
+
+    run(main())
+
+
 def test_release_without_await(servers):
     mutex = amanager(servers).mutex("r", timeout=0)
 
