@@ -20,7 +20,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from redlock import CannotObtainLock, LockContended, QuorumUnavailable, Redlock, otel
 from support import loops
 from support.clients import also_through_delegates
-from support.locks import TTL, TTL_SECONDS, amanager, atake, manager, nothing_left, take, warm
+from support.locks import TTL, TTL_SECONDS, amanager, atake, held, manager, nothing_left, take, warm
 from support.scripted import NIL
 from support.servers import wait_until
 
@@ -284,18 +284,20 @@ def test_hook_is_called_for_every_operation(masters, make):
 
 
 @pytest.mark.one_python
-@pytest.mark.slow
 @also_through_delegates
 def test_call_fails_if_lock_expires_during_hook(servers, interface, delegates):
     @contextlib.contextmanager
     def slow(call):
         yield
-        time.sleep(0.3)
+        for server in servers:
+            server.admin.pexpire("r", TTL)  # so that only a release removes the key
+        time.sleep(0.11)
 
     dlm = interface.manager(servers, delegates=delegates)
     lock = dlm.lock("a", TTL)
     dlm.hooks = [slow]
     assert dlm.lock("r", 100) is False
+    wait_until(lambda: not any(held(servers)))
     with pytest.raises(CannotObtainLock):
         take(dlm, "r", ttl=0.1, renew=False, timeout=0)
     assert dlm.extend(lock, 100) is False
