@@ -260,6 +260,15 @@ def test_dead_reader_does_not_inherit_longer_deadline(client):
     assert dead.lost
 
 
+def test_expired_reader_cannot_extend_beside_another(masters):
+    (server,) = masters(1)
+    with process([server]).rwlock("r", ttl=600).read:
+        expired = process([server]).rwlock("r", ttl=60, renew=False).read.acquire()
+        server.admin.expire("r", 500)  # as if 100 seconds had passed on the server
+        with pytest.raises(LockLost):
+            expired.extend()
+
+
 def test_reader_deadline_is_clock_independent(masters):
     """A cluster may migrate the keys, with their TTLs, to a server with a different clock."""
     (server,) = masters(1)
