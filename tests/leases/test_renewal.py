@@ -10,6 +10,7 @@ import contextlib
 import ctypes
 import gc
 import os
+import subprocess
 import sys
 import sysconfig
 import threading
@@ -644,9 +645,17 @@ dlm = Redlock(sys.argv[1:])
 dlm.unlock(dlm.lock("r", 60_000))
 os.setuid(100_000 + os.getpid())
 """
-can_be_limited = pytest.mark.skipif(
-    not sys.platform.startswith("linux") or os.getuid() != 0, reason="only root can become another user"
-)
+
+
+def can_switch_user():
+    """Only root can, and not in a rootless container."""
+    try:
+        return subprocess.call(["/bin/true"], user=100_000) == 0
+    except OSError:
+        return False
+
+
+can_be_limited = pytest.mark.skipif(sys.platform != "linux" or not can_switch_user(), reason="cannot switch users")
 
 
 @can_be_limited
