@@ -102,25 +102,31 @@ def test_renewal_and_loss_detection_continue_after(interface, masters, make_prox
     notified = threading.Event()
     lease = take(dlm, ttl=600, on_lost=lambda _: notified.set())
 
-    def keep_renewal_due():
-        if lease.remaining > 300:  # also after a late reply to an earlier renewal
-            lease._state.advance(lease.remaining - 300)
+    def renew_until(condition):
+        def poll():
+            if lease.remaining > 300:  # also after a late reply to an earlier renewal
+                lease._state.advance(lease.remaining - 300)
+            return condition()
+
+        wait_until(poll)
 
     def await_renewal():
         server.admin.expire("r", 300)
-        wait_until(lambda: keep_renewal_due() or server.admin.ttl("r") > 300)
+        renew_until(lambda: server.admin.ttl("r") > 300)
 
     await_renewal()
     if event == "extension":
         lease.extend(500)
     elif event == "reconnection":
         proxy.reset()
+    elif interface.is_async:
+        dlm.aclose()
     else:
-        dlm.aclose() if interface.is_async else dlm.close()
+        dlm.close()
     await_renewal()
 
     occupy([server])
-    wait_until(lambda: keep_renewal_due() or notified.is_set())
+    renew_until(notified.is_set)
 
 
 @pytest.mark.timing
