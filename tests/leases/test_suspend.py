@@ -15,7 +15,6 @@ import time
 import pytest
 
 from redlock import AsyncRedlock, LockLost, Redlock
-from redlock._redlock import now
 from support.locks import amanager, atake, take
 
 pytestmark = pytest.mark.one_python
@@ -36,14 +35,13 @@ def url_list(servers):
 
 @pytest.mark.linux("time namespaces")
 def test_clock_includes_suspended_time():
-    """In this time namespace, the machine appears to have been suspended for another hour."""
+    """In this time namespace, the machine appears to have been suspended for an hour."""
     unshare = "unshare --map-root-user --time --boottime=3600 --fork"
     if subprocess.getstatusoutput(f"{unshare} true")[0] != 0:
         pytest.skip("cannot create a time namespace")
-    before = now()
-    source = "from redlock._redlock import now; print(now())"
+    source = "import time; from redlock._redlock import now; print(now() - time.clock_gettime(time.CLOCK_BOOTTIME))"
     output = subprocess.check_output([*unshare.split(), sys.executable, "-c", source], timeout=60)
-    assert float(output) > before + 3600
+    assert abs(float(output)) < 60
 
 
 def test_suspend_wakes_thread_waiting_on_lost(servers):
