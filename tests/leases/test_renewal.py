@@ -653,19 +653,13 @@ os.setuid(100_000 + os.getpid())
 """
 
 
-def can_switch_user():
-    """Only root can, and not in a rootless container."""
-    try:
-        return subprocess.call(["/bin/true"], user=100_000) == 0
-    except OSError:
-        return False
-
-
-can_be_limited = pytest.mark.skipif(sys.platform != "linux" or not can_switch_user(), reason="cannot switch users")
-
-
-@can_be_limited
+@pytest.mark.linux("counts threads in /proc")
 def test_lock_is_released_if_driver_cannot_start(masters):
+    try:
+        subprocess.check_call(["/bin/true"], user=100_000)
+    except OSError:
+        pytest.skip("only root can become another user, and not in a rootless container")
+
     (server,) = masters(1)
     output = run(
         LIMITED
