@@ -205,7 +205,10 @@ impl World {
         let bypassed = self.history.ops.iter().position(|other| {
             // A caller that needs several locks may be bypassed by one that needs only the free ones.
             let shares_place = other.session == call.session && other.role == call.role && names(other) == names(call);
-            let is_in_queue = other.is_waiting() && !other.is_cancelled && !self.may_be_outside_queue(other);
+            let is_in_queue = other.is_waiting()
+                && !other.is_cancelled
+                && !self.may_be_outside_queue(other)
+                && !self.backs_off_after_refused_token(other);
             shares_place && is_in_queue && other.start.at + self.plan.time_to_queue() < call.start.at
         });
         if let Some(bypassed) = bypassed {
@@ -255,6 +258,15 @@ impl World {
     /// Whether the run is fault-free, and no driver or event loop is ever delayed.
     fn is_everyone_prompt(&self, op: &Op) -> bool {
         self.plan.is_ideal(op.ttl_ms) && self.are_drivers_prompt() && self.plan.scenario != Scenario::BlockedEventLoop
+    }
+
+    /// Whether the last round of a call lost its fencing token, because an operator deleted the lock in mid-round.
+    ///
+    /// Limit (how-it-works.md): a call whose attempt fails although the lock is free leaves the queue for a retry delay.
+    fn backs_off_after_refused_token(&self, op: &Op) -> bool {
+        op.keys
+            .last()
+            .is_some_and(|key| self.history.rounds[key].has_refused_token && self.was_deleted(&op.resources, key))
     }
 
     /// Whether a call never queues, or is so close to its timeout that it may have left the queue.
