@@ -253,6 +253,9 @@ mod order;
 mod dialogs;
 
 #[cfg(test)]
+mod held;
+
+#[cfg(test)]
 mod safety;
 
 /// Whether a command is part of the connection handshake.

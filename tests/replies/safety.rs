@@ -76,7 +76,7 @@ impl Setup {
 
 /// A listener that signals the end of each extension attempt.
 #[derive(Default)]
-struct Attempts(Notify);
+pub(super) struct Attempts(Notify);
 
 impl Listener for Attempts {
     fn on_extension_attempt(&self, _: bool, _: Duration) {

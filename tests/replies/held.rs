@@ -1,0 +1,97 @@
+//! A held lock is never released or given up while its quorum moves from some masters to others.
+
+use redlock::engine::shared_lease::SharedLease;
+use redlock::lease::{Lease, Reason, Ttl};
+use redlock::timing::REPLY_TIMEOUT;
+
+use super::dialogs::Dialog;
+use super::safety::Attempts;
+use super::*;
+
+const EXTENSION_TTL: Ttl = Ttl { ms: 60_000, drift_ms: 602 };
+
+impl Dialog {
+    /// Starts a call that leaves no work to the background, like a thread whose late replies stay unread.
+    fn without_repairs(masters: usize) -> Self {
+        let harness = Harness::unfinished(masters);
+        let request = harness.request();
+        Self::start(harness, request)
+    }
+
+    /// Creates a lease for the lock that the call has acquired.
+    fn lease(&mut self) -> Arc<SharedLease> {
+        let held = self.result.try_recv().unwrap().unwrap();
+        let state = Lease::new(Ttl { ms: TTL_MS, drift_ms: DRIFT_MS }, held.expires_at);
+        Arc::new(SharedLease::new(held.lock_state, self.request.quorum, state, Arc::<Attempts>::default()))
+    }
+
+    /// Starts an extension of `lease`.
+    fn extend(&mut self, lease: &Arc<SharedLease>) -> oneshot::Receiver<Result<(), Reason>> {
+        let lease = Arc::clone(lease);
+        let result = self.harness.session.start(|masters| async move { lease.extend(&masters, EXTENSION_TTL).await });
+        self.harness.turn();
+        result
+    }
+
+    /// Returns the names of all commands on the nth connection, apart from the handshake.
+    fn commands_on(&self, connection: usize) -> Vec<String> {
+        let mut names = self.harness.world.nth(connection, |connection| connection.names());
+        names.split_off(names.iter().position(|name| name == "SET").unwrap())
+    }
+}
+
+// ---- Withdrawals ----
+
+/// A release could undo an extension by another process, of which this one knows nothing.
+#[test]
+fn timed_out_set_of_held_lock_is_not_withdrawn() {
+    for age in [REPLY_TIMEOUT, Duration::from_millis(2 * TTL_MS)] {
+        let mut dialog = Dialog::without_repairs(3);
+        (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+        let held = dialog.result.try_recv().unwrap().unwrap();
+        dialog.harness.pass(age);
+        assert!(!held.lock_state.at(2).is_pending_elsewhere(0), "the connection was closed");
+        assert_eq!(dialog.commands_on(2), ["SET"]);
+    }
+}
+
+#[test]
+fn master_counts_again_after_its_set_timed_out() {
+    let mut dialog = Dialog::new(3);
+    (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    let lease = dialog.lease();
+    dialog.harness.pass(REPLY_TIMEOUT);
+    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    dialog.expect(2, &[("SET r", "OK")]);
+
+    let mut result = dialog.extend(&lease);
+    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "KEY")]));
+    assert_eq!(result.try_recv().unwrap(), Ok(()));
+}
+
+/// Makes master 2 send a reply that closes its connection, and the others grant the lock and confirm its rollback.
+fn withdraw_round(dialog: &mut Dialog) {
+    dialog.expect(2, &[("SET r", "1")]);
+    (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    (0..3).for_each(|master| dialog.expect(master, &[("EVAL", "1")]));
+}
+
+#[test]
+fn withdrawn_round_is_rerun_with_new_value() {
+    let mut dialog = Dialog::with(3, |request| request.retry = Retry::Count(1));
+    withdraw_round(&mut dialog);
+    assert_eq!(dialog.commands_on(2), ["SET", "EVAL"]);
+    let withdrawn = dialog.key.clone();
+
+    (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    let held = dialog.result.try_recv().unwrap().unwrap();
+    assert_ne!(held.lock_state.key, withdrawn.as_bytes());
+}
+
+#[test]
+fn reruns_are_limited_and_blame_no_healthy_master() {
+    let mut dialog = Dialog::with(3, |request| request.retry = Retry::Never);
+    (0..=3).for_each(|_| withdraw_round(&mut dialog));
+    let votes = dialog.result.try_recv().unwrap().unwrap_err();
+    assert!(matches!(votes[..], [Ok(Grant::Granted), Ok(Grant::Granted), Err(_)]), "{votes:?}");
+}
