@@ -2,7 +2,8 @@
 
 use redlock::engine::shared_lease::SharedLease;
 use redlock::lease::{Lease, Reason, Ttl};
-use redlock::timing::REPLY_TIMEOUT;
+use redlock::quorum::Ownership;
+use redlock::timing::{BACKFILL_CHECK_DELAY, REPLY_TIMEOUT};
 
 use super::dialogs::Dialog;
 use super::safety::Attempts;
@@ -94,4 +95,82 @@ fn reruns_are_limited_and_blame_no_healthy_master() {
     (0..=3).for_each(|_| withdraw_round(&mut dialog));
     let votes = dialog.result.try_recv().unwrap().unwrap_err();
     assert!(matches!(votes[..], [Ok(Grant::Granted), Ok(Grant::Granted), Err(_)]), "{votes:?}");
+}
+
+// ---- Late replies ----
+
+/// Masters 0 to 2 grant the lock, and master 3 is backfilled. Master 4 lacks the lock when it is read, but may get it
+/// afterward. By the deadline, another process may therefore have extended the lock on masters 2 to 4.
+#[test]
+fn repair_releases_only_if_replies_arrive_before_deadline() {
+    for is_late in [false, true] {
+        let mut dialog = Dialog::new(5);
+        (3..5).for_each(|master| dialog.expect(master, &[("SET r", "nil")]));
+        (0..3).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+        let held = dialog.result.try_recv().unwrap().unwrap();
+        dialog.expect(3, &[("SET r", "OK")]);
+        dialog.expect(4, &[("SET r", "nil"), ("EVAL", "another")]);
+
+        // Both repairs read the other masters.
+        dialog.harness.pass(BACKFILL_CHECK_DELAY);
+        dialog.expect(4, &[("GET r", "nil")]);
+        dialog.expect(3, &[("GET r", "KEY")]);
+        dialog.expect(2, &[("GET r", "KEY"), ("GET r", "KEY")]);
+        if is_late {
+            dialog.harness.world.advance_to(held.expires_at);
+        }
+        for master in 0..2 {
+            dialog.harness.world.open(master, |connection| answer_all(connection, Says::No));
+        }
+        dialog.harness.turn();
+
+        let is_released = dialog.commands_on(3).contains(&"EVAL".to_owned());
+        assert_eq!(is_released, !is_late);
+    }
+}
+
+/// Acquires a lease that master 2 refuses.
+fn lease_on_first_two_masters() -> (Dialog, Arc<SharedLease>) {
+    let mut dialog = Dialog::without_repairs(3);
+    dialog.expect(2, &[("SET r", "nil")]);
+    (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    let lease = dialog.lease();
+    (dialog, lease)
+}
+
+/// Extends `lease` on masters 1 and 2, and lets its previous deadline pass while the process is paused.
+fn move_lease(dialog: &mut Dialog, lease: &Arc<SharedLease>) {
+    let previous_deadline = lease.with(|state| state.expires_at());
+    let mut result = dialog.extend(lease);
+    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "KEY")]));
+    assert_eq!(result.try_recv().unwrap(), Ok(()));
+    dialog.harness.world.advance_to(previous_deadline);
+}
+
+#[test]
+fn owned_asks_again_if_replies_arrive_after_previous_deadline() {
+    let (mut dialog, lease) = lease_on_first_two_masters();
+    let checked = Arc::clone(&lease);
+    let mut result = dialog.harness.session.start(|masters| async move { checked.check(&masters).await.0 });
+    dialog.harness.turn();
+    dialog.expect(1, &[("GET r", "KEY")]);
+    dialog.expect(2, &[("GET r", "nil")]);
+    move_lease(&mut dialog, &lease);
+    dialog.expect(0, &[("GET r", "nil")]);
+    assert_eq!(lease.with(|state| state.loss()), None);
+
+    (1..3).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    assert_eq!(result.try_recv().unwrap(), Ownership::Held);
+}
+
+#[test]
+fn extension_reports_no_loss_if_replies_arrive_after_previous_deadline() {
+    let (mut dialog, lease) = lease_on_first_two_masters();
+    let mut result = dialog.extend(&lease);
+    dialog.expect(1, &[("EVAL", "KEY")]);
+    dialog.expect(2, &[("EVAL", "another")]);
+    move_lease(&mut dialog, &lease);
+    dialog.expect(0, &[("EVAL", "nil")]);
+    assert!(result.try_recv().is_ok());
+    assert_eq!(lease.with(|state| state.loss()), None);
 }
