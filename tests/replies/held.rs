@@ -174,3 +174,41 @@ fn extension_reports_no_loss_if_replies_arrive_after_previous_deadline() {
     assert!(result.try_recv().is_ok());
     assert_eq!(lease.with(|state| state.loss()), None);
 }
+
+// ---- Masters that missed the acquisition ----
+
+#[test]
+fn extension_backfills_master_that_completes_quorum() {
+    for is_hung in [false, true] {
+        let (mut dialog, lease) = lease_on_first_two_masters();
+        let mut result = dialog.extend(&lease);
+        dialog.expect(1, &[("EVAL", "KEY")]);
+        dialog.expect(2, &[("EVAL", "nil")]);
+        if is_hung {
+            dialog.harness.pass(REPLY_TIMEOUT);
+        } else {
+            dialog.expect(0, &[("EVAL", "-LOADING Redis is loading the dataset in memory")]);
+        }
+
+        dialog.expect(2, &[("SET r", "OK"), ("EVAL", "KEY")]);
+        dialog.expect(1, &[("EVAL", "KEY")]);
+        assert_eq!(result.try_recv().unwrap(), Ok(()));
+    }
+}
+
+#[test]
+fn failed_extension_backfills_nothing_that_could_hide_loss() {
+    for (replies, reason) in [
+        (["KEY", "nil", "nil"], Reason::Expired),
+        (["-ERR failure", "-ERR failure", "nil"], Reason::Unavailable),
+        (["KEY", "nil", "-ERR failure"], Reason::Unavailable),
+    ] {
+        let (mut dialog, lease) = lease_on_first_two_masters();
+        let mut result = dialog.extend(&lease);
+        for (master, reply) in replies.into_iter().enumerate() {
+            dialog.expect(master, &[("EVAL", reply)]);
+        }
+        assert_eq!(result.try_recv().unwrap(), Err(reason), "{replies:?}");
+        assert_eq!((0..3).find_map(|master| dialog.next(master)), None, "{replies:?}");
+    }
+}
