@@ -27,6 +27,8 @@ struct State {
     now: Instant,
     random: StdRng,
     connections: Vec<Connection>,
+    /// How long each DNS lookup takes. With `None`, there are no lookups.
+    lookup_time: Option<Duration>,
 }
 
 /// One connection: what was sent and received. The reference parser decides which reply belongs to which command.
@@ -54,7 +56,12 @@ impl World {
     /// Creates a `World` with no connections.
     pub(crate) fn new(seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        Self(Arc::new(Mutex::new(State { now: Instant::default(), random, connections: Vec::new() })))
+        Self(Arc::new(Mutex::new(State {
+            now: Instant::default(),
+            random,
+            connections: Vec::new(),
+            lookup_time: None,
+        })))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -70,6 +77,12 @@ impl World {
     /// Advances the clock by `duration`.
     pub(crate) fn pass(&self, duration: Duration) {
         self.advance_to(self.now().after(duration));
+    }
+
+    /// Makes each new connection begin with a DNS lookup that takes `duration`.
+    #[cfg(test)]
+    pub(crate) fn slow_down_lookups(&self, duration: Duration) {
+        self.state().lookup_time = Some(duration);
     }
 
     /// Calls `act` with the newest connection to a master, if it is open.
@@ -127,14 +140,23 @@ impl Effects for World {
         address: &Address,
         _: &Keepalive,
         _: Duration,
-        _: &Handle,
+        handle: &Handle,
     ) -> BoxFuture<'static, io::Result<Stream>> {
         let Address::Tcp { port, .. } = *address else { unreachable!("fake masters are identified by TCP port") };
         let mut state = self.state();
         let number = state.connections.len();
         state.connections.push(Connection::new(port.into()));
         let stream = Pipe { world: self.clone(), number };
-        async move { Ok(Box::new(stream) as Stream) }.boxed()
+        let lookup_time = state.lookup_time;
+        let handle = handle.clone();
+        async move {
+            if let Some(duration) = lookup_time {
+                let _lookup = handle.begin_lookup();
+                handle.sleep(duration).await;
+            }
+            Ok(Box::new(stream) as Stream)
+        }
+        .boxed()
     }
 }
 
