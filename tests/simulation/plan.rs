@@ -87,6 +87,10 @@ pub struct Plan {
     /// The fraction of holders that extend explicitly, and the fraction that use automatic renewal.
     pub extends: f64,
     pub renews: f64,
+    /// The fraction of locks without renewal that another client extends by value, if they are extended at all.
+    pub extended_by_others: f64,
+    /// The fraction of renewed leases for which `owned()` is called periodically.
+    pub monitored: f64,
     /// The fraction of extensions that request a different TTL.
     pub mixes_ttls: f64,
     /// The fraction of extensions of renewed leases whose caller stops reading replies, like a blocked event loop.
@@ -185,6 +189,8 @@ impl Plan {
             multi_resource: one_of(random, &[0.0, 0.0, 0.5]),
             extends: one_of(random, &[0.0, 0.6]),
             renews: one_of(random, &[0.0, 0.0, 0.5]),
+            extended_by_others: one_of(random, &[0.0, 0.5]),
+            monitored: one_of(random, &[0.0, 0.5]),
             mixes_ttls: 0.0,
             blocked_extensions: 0.0,
             cancels: one_of(random, &[0.05, 0.05, 0.3]),

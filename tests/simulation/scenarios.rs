@@ -6,7 +6,7 @@ use redlock::timing::REPLY_TIMEOUT;
 use strum::EnumIter;
 
 use crate::simulation::faults::Fault;
-use crate::simulation::plan::{Plan, SEND_BUFFER_BYTES, draw_client, log_uniform, run_length};
+use crate::simulation::plan::{Plan, SEND_BUFFER_BYTES, draw_client, log_uniform, one_of, run_length};
 use crate::simulation::server::master::Kind;
 use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 
@@ -47,6 +47,9 @@ pub enum Scenario {
     RefusedTokens,
     /// The reads of one lock overlap all the time, with different TTLs, and few callers write.
     BusyReaders,
+    /// One master after another is down or cut off for longer than the TTL, with hardly a break in between. Long leases
+    /// move from one quorum to the next, while replies to repairs and to `owned()` are still on their way.
+    MovingQuorum,
 }
 
 impl Plan {
@@ -61,6 +64,7 @@ impl Plan {
             8 if self.is_small() && random.random_bool(0.5) => Scenario::RefusedTokens,
             9 if !self.is_small() || random.random_bool(0.3) => Scenario::TotalOutage,
             11 if self.is_small() && random.random_bool(0.5) => Scenario::Overload,
+            12 if self.is_small() && self.masters.len() > 2 => Scenario::MovingQuorum,
             13 if self.is_small() => Scenario::BlockedEventLoop,
             15 if self.is_small() => Scenario::SimultaneousCallers,
             17 => Scenario::Deletions,
@@ -89,6 +93,7 @@ impl Plan {
             Scenario::Deletions => self.draw_deletions(random),
             Scenario::RefusedTokens => self.draw_refused_tokens(random),
             Scenario::BusyReaders => self.draw_busy_readers(random),
+            Scenario::MovingQuorum => self.draw_moving_quorum(random),
         }
     }
 
@@ -276,6 +281,35 @@ impl Plan {
         self.short_timeouts = 0.0;
         self.timeout = Some(20 * SECOND);
         self.retry_delay = 200 * MS;
+    }
+
+    fn draw_moving_quorum(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.clients.truncate(2);
+        self.set_workers(|| 1);
+        self.ttl_ms = log_uniform(random, 1000, 3000);
+        self.socket_timeout = one_of(random, &[as_nanos(REPLY_TIMEOUT), 5 * SECOND]);
+        self.renews = 1.0;
+        self.monitored = 1.0;
+
+        let ttl = self.ttl_ms * MS;
+        let first = random.random_range(0..self.masters.len());
+        let mut at = random.random_range(0..ttl);
+        for turn in 0..4 {
+            let duration = random.random_range(ttl..=3 * ttl / 2);
+            let is_down = random.random_bool(0.5);
+            for offset in 0..self.largest_minority() {
+                let master = (first + turn * self.largest_minority() + offset) % self.masters.len();
+                if is_down {
+                    self.faults.push((at, Fault::Kill { master, duration: duration * 8 / 9, loses_data: false }));
+                } else {
+                    let stall = |client| (at, Fault::Stall { client, master, duration, reset: false });
+                    self.faults.extend((0..self.clients.len()).map(stall));
+                }
+            }
+            at += duration + log_uniform(random, 10, self.ttl_ms / 2) * MS;
+        }
+        self.end = at;
     }
 
     /// Removes all faults, late packets, fragments and small send buffers.

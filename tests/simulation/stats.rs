@@ -23,6 +23,9 @@ pub struct Stats {
     /// How often a master froze or stopped after a client had crashed in the middle of an operation.
     pub master_faults_after_crash: u64,
     pub extensions: u64,
+    /// How many of those extensions came from another client than the holder.
+    pub extensions_by_others: u64,
+    pub ownership_checks: u64,
     pub losses: u64,
     /// How often several callers attempted a free lock at the same moment, and how often all of them failed.
     pub races: u64,
@@ -47,6 +50,8 @@ impl Stats {
         self.acquisitions_after_data_loss += other.acquisitions_after_data_loss;
         self.master_faults_after_crash += other.master_faults_after_crash;
         self.extensions += other.extensions;
+        self.extensions_by_others += other.extensions_by_others;
+        self.ownership_checks += other.ownership_checks;
         self.losses += other.losses;
         self.races += other.races;
         self.races_without_winner += other.races_without_winner;
@@ -62,7 +67,8 @@ impl fmt::Display for Stats {
         write!(f, "{} with a token, {} of those in one round, ", self.tokens, self.first_proposal_tokens)?;
         write!(f, "{} refused second rounds, ", self.refused_second_rounds)?;
         write!(f, "{} master faults after a client crash, ", self.master_faults_after_crash)?;
-        write!(f, "{} extensions, {} losses, {} commands, ", self.extensions, self.losses, self.commands)?;
+        write!(f, "{} extensions, {} of them by another client, ", self.extensions, self.extensions_by_others)?;
+        write!(f, "{} owned() calls, {} losses, {} commands, ", self.ownership_checks, self.losses, self.commands)?;
         write!(f, "{} races, {} of them without a winner, ", self.races, self.races_without_winner)?;
         write!(f, "{} ms of waiting, {} events", self.waited / MS, self.events)
     }

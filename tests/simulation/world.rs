@@ -23,6 +23,7 @@ use crate::simulation::checks::history::History;
 use crate::simulation::checks::safety::Safety;
 use crate::simulation::client::driver::Leases;
 use crate::simulation::client::holder::PendingExtension;
+use crate::simulation::client::monitor::OwnershipCheck;
 use crate::simulation::client::worker::Worker;
 use crate::simulation::faults::ViolatedAssumption;
 use crate::simulation::host::{Actions, Host, lock};
@@ -75,6 +76,8 @@ pub enum Event {
     ExpireKey { master: usize, resource: Vec<u8> },
     /// A holder extends its lock.
     Extend { worker: usize, op: usize },
+    /// Another thread or task of a holder calls `owned()`.
+    CallOwned { worker: usize, op: usize },
     /// The driver of a client continues.
     RunDriver { client: usize },
     /// By now, a release must have reached every master that has been reachable for a while.
@@ -177,6 +180,8 @@ pub struct World {
     pub watches: BTreeSet<(usize, Vec<u8>, usize)>,
     /// The extensions in progress.
     pub extensions: Vec<PendingExtension>,
+    /// The `owned()` calls in progress.
+    pub ownership_checks: Vec<OwnershipCheck>,
     pub leases: Leases,
     /// When the partition heals, by client and master.
     pub partitioned_until: Vec<Vec<Nanos>>,
@@ -227,6 +232,7 @@ impl World {
             conns: Vec::new(),
             watches: BTreeSet::new(),
             extensions: Vec::new(),
+            ownership_checks: Vec::new(),
             leases: Leases::new(&plan),
             partitioned_until: quiet.clone(),
             faulty_until: quiet,
@@ -468,6 +474,7 @@ impl World {
         if let Event::Step { worker }
         | Event::Retry { worker, .. }
         | Event::Extend { worker, .. }
+        | Event::CallOwned { worker, .. }
         | Event::CheckExpiry { worker, .. } = event
             && self.is_paused(self.workers[worker].client)
         {
@@ -496,6 +503,7 @@ impl World {
             Event::Push { conn, push } => self.push(conn, push),
             Event::ExpireKey { master, resource } => self.expire_key(master, &resource),
             Event::Extend { worker, op } => self.extend_if_holding(worker, op),
+            Event::CallOwned { worker, op } => self.begin_ownership_check(worker, op),
             Event::RunDriver { client } => self.run_driver(client),
             Event::CheckReleaseResent { key } => self.check_release_resent(&key),
             Event::CheckBackfill { op, misses } => self.check_backfill(op, misses),
@@ -546,6 +554,7 @@ impl World {
         self.start_repairs();
         self.collect_operations(session);
         self.collect_extensions(session);
+        self.collect_ownership_checks(session);
         self.record_end_of_turn(session);
         self.set_timer(session);
     }

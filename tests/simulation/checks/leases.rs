@@ -54,6 +54,8 @@ impl LeaseRecord {
 /// The state of the world at the start of an explicit extension.
 pub struct ExtensionRecord {
     pub op: usize,
+    /// The client that extends the lock, which need not be its holder. Local times are on this client's clock.
+    pub client: usize,
     pub lock_state: Arc<LockState>,
     pub ttl: Ttl,
     /// The lock's deadline, if the caller knows it.
@@ -177,6 +179,7 @@ impl World {
         } else {
             self.check_notice_is_early(op);
             self.check_notice_is_due(op, reason);
+            self.check_loss_is_proven(op, "its holder was notified of a loss");
         }
     }
 
@@ -197,7 +200,7 @@ impl World {
     }
 
     /// Whether something other than a tolerated fault may have removed the key of a lease.
-    fn may_have_lost_key(&self, op: usize) -> bool {
+    pub fn may_have_lost_key(&self, op: usize) -> bool {
         let lock_state = self.history.leases[&op].lease.lock_state();
         self.was_deleted(&lock_state.resources, &lock_state.key) || !self.plan.assumptions_hold()
     }
@@ -259,15 +262,15 @@ impl World {
     pub fn record_extending(
         &mut self,
         op: usize,
+        client: usize,
         lock_state: &Arc<LockState>,
         ttl: Ttl,
         valid_until: Option<Instant>,
     ) -> ExtensionRecord {
-        let client = self.history.ops[op].client;
         self.log_with(|world| {
             let Ttl { ms, drift_ms } = ttl;
             let (op, ppm) = (world.describe_op(op), world.plan.clients[client].ppm);
-            format!("{op} begins an extension to {ms} ms, with {drift_ms} ms for drift (its clock: {ppm:+} ppm)")
+            format!("{op}: client {client} extends to {ms} ms, with {drift_ms} ms for drift (clock: {ppm:+} ppm)")
         });
         self.record_change(op);
         let record = self.lease_record(op);
@@ -281,6 +284,7 @@ impl World {
         };
         ExtensionRecord {
             op,
+            client,
             lock_state: Arc::clone(lock_state),
             ttl,
             valid_until,
@@ -300,7 +304,9 @@ impl World {
             self.lease_record(op).is_extending = true;
             self.record_change(op);
         }
-        if self.was_released_earlier(op) && !self.may_delay_writes(conn) {
+        // Another client cannot know of the release. Its extension is harmless, because it never creates a key.
+        let is_by_holder = self.conns[conn].client == self.history.ops[op].client;
+        if is_by_holder && self.was_released_earlier(op) && !self.may_delay_writes(conn) {
             self.violation(
                 Violation::ExtendedAfterRelease,
                 &[op],
@@ -351,6 +357,7 @@ impl World {
     ) {
         let op = extension.op;
         self.stats.extensions += 1;
+        self.stats.extensions_by_others += u64::from(extension.client != self.history.ops[op].client);
         self.hash_result(&(op, extended.validity_ms));
         self.log_with(|world| {
             let began = format_time(extension.start.at);
@@ -361,7 +368,7 @@ impl World {
             )
         });
         self.check_had_quorum(extension);
-        self.check_validity(op, extended.validity_ms, extended.expires_at);
+        self.check_validity(op, extension.client, extended.validity_ms, extended.expires_at);
         self.safety.remove_holder(&extension.lock_state.key);
         self.add_holder(op, lease);
         self.check_deadline_is_covered(op);
@@ -409,7 +416,7 @@ impl World {
             let driver_delay = self.total_driver_delay(self.history.ops[op].client) - extension.driver_delay_before;
             bound += blocked + self.lease_bound() + driver_delay;
         }
-        self.check_duration(op, extension.start, bound);
+        self.check_duration(op, extension.client, extension.start, bound);
 
         let key = &extension.lock_state.key;
         match result {
@@ -430,8 +437,8 @@ impl World {
 
     /// Checks that an extension which reported an outage could not have confirmed a loss instead.
     fn check_no_loss_missed(&mut self, extension: &ExtensionRecord) {
-        let ExtensionRecord { op, start, .. } = *extension;
-        let LeaseRecord { client, is_renewed, release, .. } = self.history.leases[&op];
+        let ExtensionRecord { op, client, start, .. } = *extension;
+        let LeaseRecord { is_renewed, release, .. } = self.history.leases[&op];
         let finished_by = extension.local_start.after(Duration::from_nanos(self.plan.time_to_attempt()));
         let had_time = self.plan.ttl_covers_latency(extension.ttl.ms)
             && extension.valid_until.is_none_or(|until| finished_by < until);

@@ -33,13 +33,13 @@ impl World {
 
     /// Checks the duration of the current call of `op`, during which the driver was descheduled for `driver_delay`.
     pub fn check_deadline(&mut self, op: usize, driver_delay: Nanos) {
-        let Op { start, bound, .. } = self.history.ops[op];
-        self.check_duration(op, start, bound + driver_delay);
+        let Op { client, start, bound, .. } = self.history.ops[op];
+        self.check_duration(op, client, start, bound + driver_delay);
     }
 
-    /// Checks that a call took at most `bound`.
-    pub fn check_duration(&mut self, op: usize, start: Start, bound: Nanos) {
-        let took = self.running_time(self.history.ops[op].client, start);
+    /// Checks that a call by `client` took at most `bound`.
+    pub fn check_duration(&mut self, op: usize, client: usize, start: Start, bound: Nanos) {
+        let took = self.running_time(client, start);
         if took > bound + ROUNDING {
             self.violation(
                 Violation::DeadlineExceeded,
@@ -180,9 +180,8 @@ impl World {
         if let Some(op) = self.history.ops.iter().position(|op| op.is_running && !self.is_paused(op.client)) {
             self.violation(Violation::DeadlineExceeded, &[op], &format!("op {op} never completed"));
         }
-        let mut extending = self.extensions.iter().map(|pending| pending.record.op);
-        if let Some(op) = extending.find(|&op| !self.is_paused(self.history.ops[op].client)) {
-            self.violation(Violation::DeadlineExceeded, &[op], "an extension never completed");
+        if let Some(pending) = self.extensions.iter().find(|pending| !self.is_paused(pending.record.client)) {
+            self.violation(Violation::DeadlineExceeded, &[pending.record.op], "an extension never completed");
         }
         if self.plan.scenario == Scenario::SimultaneousCallers {
             self.check_races();

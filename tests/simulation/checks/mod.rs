@@ -5,6 +5,7 @@
 
 pub mod bounds;
 pub mod cleanup;
+pub mod held;
 pub mod history;
 pub mod leases;
 pub mod liveness;
@@ -24,6 +25,10 @@ pub enum Violation {
     NoQuorum,
     /// When an acquisition or an extension succeeds, a quorum keeps the key until the holder's new deadline.
     DeadlineNotCovered,
+    /// No master gets a release of a lock that is held, or that is acquired later.
+    ReleasedWhileHeld,
+    /// The engine never concludes from replies that a valid lock is lost while a quorum has that lock.
+    UnprovenLoss,
     /// After a release or a failed attempt, the key is gone from every reachable master.
     KeyLeaked,
     /// After a failed attempt, each `SET` is followed by its release on the same connection.

@@ -151,6 +151,7 @@ impl World {
         }
         for holder in &mut holders {
             self.check_quorum(holder);
+            self.check_concluded_loss(holder.op);
         }
         self.safety.holders = holders;
         self.check_expiry_is_final();
@@ -235,9 +236,9 @@ impl World {
         }
     }
 
-    /// Checks that the validity reported to a caller ends no later than its lease, which the other checks cover.
-    pub fn check_validity(&mut self, op: usize, validity_ms: u64, expires_at: Instant) {
-        let remaining = expires_at.since(self.local_time(self.history.ops[op].client));
+    /// Checks that the validity reported to a `client` ends no later than its lease, which the other checks cover.
+    pub fn check_validity(&mut self, op: usize, client: usize, validity_ms: u64, expires_at: Instant) {
+        let remaining = expires_at.since(self.local_time(client));
         let since_computed = Duration::from_nanos(CLOCK_READS_PER_TURN * self.plan.tick.unsigned_abs());
         if Duration::from_millis(validity_ms) > remaining + since_computed {
             self.violation(

@@ -31,6 +31,8 @@ pub struct Hold {
     is_renewed: bool,
     /// Whether the lock was extended as a plain lock instead of a lease. If so, it is also released as one.
     pub is_plain: bool,
+    /// The client that extends the lock. Another client than the holder knows only the lock value.
+    extender: usize,
     /// Whether to release the lock as soon as the pending extension completes.
     is_release_due: bool,
     /// When the holder next checks for expiry. `None` once the holder has seen the lock expire.
@@ -76,8 +78,19 @@ impl World {
             work_time = self.plan.time_to_deliver();
         }
 
-        let mut hold =
-            Hold { op, lease, is_renewed, is_plain: false, is_release_due: false, expiry_check_at: Some(Nanos::MAX) };
+        let client = self.workers[worker].client;
+        let is_extended_by_other = !is_renewed && chance(&mut self.random, self.plan.extended_by_others);
+        let extender = if is_extended_by_other { (client + 1) % self.clients.len() } else { client };
+
+        let mut hold = Hold {
+            op,
+            lease,
+            is_renewed,
+            is_plain: false,
+            extender,
+            is_release_due: false,
+            expiry_check_at: Some(Nanos::MAX),
+        };
         let expires_at = hold.lease.with(|state| state.expires_at());
         self.schedule_expiry_check(worker, &mut hold, expires_at);
         self.workers[worker].activity = Activity::Holding(hold);
@@ -102,9 +115,15 @@ impl World {
     fn begin_renewed_work(&mut self, worker: usize, op: usize) -> Nanos {
         let must_extend = self.plan.scenario == Scenario::BlockedEventLoop;
         let shortest_ms = if must_extend { 2 * self.plan.ttl_ms } else { 1 };
-        let work_time = log_uniform(&mut self.random, shortest_ms, 3 * self.plan.ttl_ms) * MS;
+        let work_time = match self.plan.scenario {
+            Scenario::MovingQuorum => self.plan.end.saturating_sub(self.now()),
+            _ => log_uniform(&mut self.random, shortest_ms, 3 * self.plan.ttl_ms) * MS,
+        };
 
         self.start_renewal(op);
+        if chance(&mut self.random, self.plan.monitored) {
+            self.schedule_ownership_check(worker, op);
+        }
         if let Some(delay) = self.draw_extension_delay() {
             self.schedule_in(delay, Event::Extend { worker, op });
         } else if must_extend {
@@ -168,6 +187,9 @@ impl World {
 
     /// Whether the release waits for a pending extension, instead of racing with it from another thread or task.
     fn must_await_extension(&self, hold: &Hold, pending: &PendingExtension) -> bool {
+        if pending.record.client != self.workers[pending.worker].client {
+            return false;
+        }
         let slot = &self.slots[pending.session];
         let needs_same_session = self.clients[slot.client].plan.sharing == Sharing::Own;
         let may_backfill = hold.is_plain && pending.record.valid_until.is_some();
@@ -182,7 +204,7 @@ impl World {
 
     pub fn extend_if_holding(&mut self, worker: usize, op: usize) {
         let Some(mut hold) = self.take_hold(worker, op) else { return };
-        if self.pending_extension(op).is_none() {
+        if self.pending_extension(op).is_none() && !self.is_paused(hold.extender) {
             self.begin_extension(worker, &mut hold);
         }
         self.workers[worker].activity = Activity::Holding(hold);
@@ -190,18 +212,24 @@ impl World {
 
     fn begin_extension(&mut self, worker: usize, hold: &mut Hold) {
         let lease = Arc::clone(&hold.lease);
-        let session = self.check_out_session(worker, Some(&lease.lock_state().key));
+        let holder = self.workers[worker].client;
+        let is_by_other = hold.extender != holder;
+        let session = if is_by_other {
+            self.check_out_spare_session(hold.extender)
+        } else {
+            self.check_out_session(worker, Some(&lease.lock_state().key))
+        };
         let ttl = self.draw_ttl(&lease);
         // A lost lease stays lost. If the lock was later extended by value, only that value remains.
         let has_only_value = lease.lock_state().status().is_over() && !lease.with(|state| state.has_ended());
-        hold.is_plain = !hold.is_renewed && (self.random.random_bool(0.5) || has_only_value);
+        hold.is_plain = !hold.is_renewed && (self.random.random_bool(0.5) || has_only_value || is_by_other);
         let lock_state = if hold.is_plain { by_value(lease.lock_state()) } else { Arc::clone(lease.lock_state()) };
-        let knows_deadline = !hold.is_plain || self.draw_knows_deadline();
+        let knows_deadline = !hold.is_plain || (!is_by_other && self.draw_knows_deadline());
         let valid_until = knows_deadline.then(|| lease.with(|state| state.expires_at()));
         let is_blocked = chance(&mut self.random, self.plan.blocked_extensions);
         let blocked = if is_blocked { self.random.random_range(1..self.plan.ttl_ms * MS) } else { 0 };
 
-        let record = self.record_extending(hold.op, &lock_state, ttl, valid_until);
+        let record = self.record_extending(hold.op, hold.extender, &lock_state, ttl, valid_until);
         let result = if hold.is_plain {
             let request = ExtendRequest {
                 lock_state,
@@ -217,7 +245,7 @@ impl World {
             self.slots[session].session.start(|context| extend_lease(context, lease, ttl, blocked))
         };
         self.runnable.insert(session);
-        self.schedule_expiry_check(worker, hold, ttl.expires_at(record.local_start));
+        self.schedule_expiry_check(worker, hold, ttl.expires_at(self.local_time(holder)));
         self.extensions.push(PendingExtension { record, worker, session, blocked, result });
     }
 
@@ -242,13 +270,18 @@ impl World {
     fn end_extension(&mut self, pending: PendingExtension) {
         let PendingExtension { record, worker, session, blocked, mut result } = pending;
         let result = result.try_recv().unwrap();
-        self.check_in_session(worker, session);
+        if record.client == self.workers[worker].client {
+            self.check_in_session(worker, session);
+        } else {
+            self.check_in_spare_session(session);
+        }
         self.check_extension(&record, &result, blocked);
 
         let Some(mut hold) = self.take_hold(worker, record.op) else { return };
         if let ExtensionResult::Plain(Ok(extended)) = result {
             // An extension of a plain lock, even a late one, begins a new lease. The old validity still holds.
-            hold.lease.with(|state| *state = Lease::new(record.ttl, extended.expires_at.max(state.expires_at())));
+            let expires_at = self.deadline_for_holder(&record, extended.expires_at);
+            hold.lease.with(|state| *state = Lease::new(record.ttl, expires_at.max(state.expires_at())));
             self.record_plain_extension(&record, &extended, &hold.lease);
         }
         if hold.is_release_due {
@@ -264,6 +297,17 @@ impl World {
             self.schedule_in(delay, Event::Extend { worker, op: hold.op });
         }
         self.workers[worker].activity = Activity::Holding(hold);
+    }
+
+    /// Converts an extension's deadline to the holder's clock. Another client can only tell the holder how much time
+    /// remains, and the holder deducts 1% for the difference between their clocks.
+    fn deadline_for_holder(&self, extension: &ExtensionRecord, expires_at: Instant) -> Instant {
+        let holder = self.history.ops[extension.op].client;
+        if extension.client == holder {
+            return expires_at;
+        }
+        let remaining = expires_at.since(self.local_time(extension.client));
+        self.local_time(holder).after(remaining * 99 / 100)
     }
 }
 

@@ -2,4 +2,5 @@
 
 pub mod driver;
 pub mod holder;
+pub mod monitor;
 pub mod worker;

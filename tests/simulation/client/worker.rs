@@ -323,6 +323,25 @@ impl World {
         session
     }
 
+    /// Checks out a session for a thread or task of `client` that is not a worker.
+    pub fn check_out_spare_session(&mut self, client: usize) -> usize {
+        let session = match self.clients[client].plan.sharing {
+            Sharing::Loop => self.workers.iter().find(|worker| worker.client == client).unwrap().session,
+            Sharing::Own | Sharing::Pool => self.take_idle_session(client, None),
+        };
+        let session = session.unwrap_or_else(|| self.new_session(client));
+        self.unpark(session);
+        session
+    }
+
+    pub fn check_in_spare_session(&mut self, session: usize) {
+        let client = self.slots[session].client;
+        if self.clients[client].plan.sharing != Sharing::Loop {
+            self.park(session);
+            self.clients[client].idle.push(session);
+        }
+    }
+
     fn take_idle_session(&mut self, client: usize, key: Option<&[u8]>) -> Option<usize> {
         let index = pool::choose(&mut IdleOf { world: self, client }, key)?;
         Some(self.clients[client].idle.remove(index))
