@@ -154,6 +154,36 @@ def test_slow_dns_lookup_spans_calls(masters):
 @pytest.mark.slow
 @NAMES
 @pytest.mark.usefixtures("resolver")
+def test_connects_although_first_name_server_is_down(masters):
+    """Each lookup then takes just over five seconds, which is longer than opening a connection may take."""
+    (server,) = masters(1)
+    url = f"redis://{names.name('127.0.0.1', seconds=5.1)}:{server.port}"
+    source = f"""
+        import asyncio, logging
+        from concurrent.futures import ThreadPoolExecutor
+        from redlock import AsyncRedlock
+
+        def single_attempts():
+            dlm = Redlock([{url!r}], 1)
+            return any(dlm.lock("lock", {TTL}) for _ in range(3))
+
+        def thread():
+            return Redlock([{url!r}]).mutex("thread").acquire(timeout=30)
+
+        async def task():
+            return await AsyncRedlock([{url!r}]).mutex("task").acquire(timeout=30)
+
+        logging.disable()
+        with ThreadPoolExecutor() as threads:
+            calls = [threads.submit(single_attempts), threads.submit(thread), threads.submit(asyncio.run, task())]
+            say([call.result() for call in calls])
+    """
+    assert run(source) == "[True, True, True]\n"
+
+
+@pytest.mark.slow
+@NAMES
+@pytest.mark.usefixtures("resolver")
 def test_unreachable_addresses_are_skipped_and_remembered(masters):
     """Only the last of three addresses is the server's. The second lock uses new connections and has one attempt."""
     (server,) = masters(1)
