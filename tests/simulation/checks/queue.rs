@@ -105,8 +105,10 @@ impl World {
         if self.plan.late_pushes > 0.0 {
             allowed += 3 * MAX_PUSH_DELAY; // for reaching second place, for reaching the head, and for the release
         }
-        if self.plan.is_semaphore && self.plan.scenario != Scenario::Overload {
-            allowed += SECOND; // `MGET` does not report when a permit expires
+        if self.plan.is_semaphore {
+            // Limit (how-it-works.md): a semaphore is polled while a permit is free. `MGET` also does not report when a
+            // permit expires, which none does under overload.
+            allowed += if self.plan.scenario == Scenario::Overload { as_nanos(MAX_POLL_DELAY) } else { SECOND };
         }
         if idle > allowed {
             self.violation(
