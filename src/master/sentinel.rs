@@ -8,9 +8,9 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use futures_util::future::{join, join_all};
+use futures_util::future::{Either, join, join_all, pending, select};
 use redis::{ProtocolVersion, Value, cmd};
-use tokio::sync::Mutex as AsyncMutex;
+use tokio::sync::{Mutex as AsyncMutex, Notify};
 
 use crate::clock::Instant;
 use crate::error::Error;
@@ -78,19 +78,32 @@ impl Sentinels {
     /// replica. If all attempts fail, prefers a reported server's error to a sentinel's, as the more informative one.
     pub(super) async fn connect(&self, endpoint: &Endpoint, health: &Health) -> Result<Connection, Error> {
         let master_error = &Mutex::new(None);
+        let master_failed = &Notify::new();
         let connect_through = |sentinel| async move {
             let report = self.subscribe(sentinel).await.map_err(|error| prefix_with_address(sentinel, error))?;
             let master = Endpoint { address: report.master.clone(), ..endpoint.clone() };
             let result = connect_to(&master, &self.handle, health).await;
             match &result {
                 Ok(_) => *lock(&self.last_report) = Some(report),
-                Err(error) => *lock(master_error) = Some(error.clone()),
+                Err(error) => {
+                    *lock(master_error) = Some(error.clone());
+                    master_failed.notify_one();
+                }
             }
             result
         };
 
+        // A DNS lookup suspends the caller's deadline. But once a reported server has failed, one sentinel's hung lookup
+        // must not keep the next connection attempt from asking the others again.
+        let give_up = pin!(async {
+            self.handle.timeout_while_driven(endpoint.setup_timeout(), pending::<()>()).await;
+            master_failed.notified().await;
+        });
         let attempts: Vec<_> = self.endpoints.iter().map(connect_through).collect();
-        let result = race(attempts, HEAD_START, &self.handle).await.unwrap_or(Err(Error::Timeout));
+        let Either::Left((Some(result), _)) = select(pin!(race(attempts, HEAD_START, &self.handle)), give_up).await
+        else {
+            return Err(Error::Timeout);
+        };
         result.map_err(|error| lock(master_error).take().unwrap_or(error))
     }
 

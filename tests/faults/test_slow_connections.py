@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import time
 
 import pytest
@@ -14,7 +15,7 @@ from support import names
 from support.locks import TTL, TTL_SECONDS, amanager, awarm, held, is_held, manager, nothing_left, take, warm
 from support.programs import run
 from support.proxy import syn_black_hole
-from support.scripted import Action
+from support.scripted import Action, address_of
 from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
@@ -179,6 +180,30 @@ def test_connects_although_first_name_server_is_down(masters):
             say([call.result() for call in calls])
     """
     assert run(source) == "[True, True, True]\n"
+
+
+@pytest.mark.slow
+@NAMES
+@pytest.mark.usefixtures("resolver")
+def test_hung_lookup_of_one_sentinel_does_not_block_reconnecting(masters, scripted):
+    """The other sentinel first reports a master that is down, and then its replacement."""
+    down, replacement = masters(2)
+    down.kill()
+    reports = itertools.chain([down], itertools.repeat(replacement))
+    sentinel = scripted(lambda command: address_of(next(reports)) if command.name == "SENTINEL" else None)
+    hung = names.name("127.0.0.1", seconds=600)
+    url = f"redis+sentinel://{sentinel.host}:{sentinel.port},{hung}:{sentinel.port}/main"
+    source = f"""
+        import asyncio, logging
+        from redlock import AsyncRedlock
+
+        async def main():
+            return await AsyncRedlock([{url!r}]).mutex("r").acquire(timeout=30)
+
+        logging.disable()
+        say(asyncio.run(main()))
+    """
+    assert run(source) == "True\n"
 
 
 @pytest.mark.slow
