@@ -278,6 +278,23 @@ def judged(check, *masters, ttl=10_000):
     return [(each.level, each.server) for each in checks.run_checks(masters, options) if each.level != "ok"]
 
 
+@pytest.mark.parametrize(
+    "reply, is_denial",
+    [
+        ("no answer", False),
+        ("READONLY You can't write against a read only replica.", False),
+        ("NOPERM No permissions to access a key", True),
+        ("ERR ACL failure in script: User u has no permissions to run the 'get' command", True),
+        ("ERR Error running script: @user_script: 2: The user executing the script can't run this command", True),
+    ],
+)
+def test_failed_test_lock_blames_acl_only_for_denial(reply, is_denial):
+    options = argparse.Namespace(ttl=10_000, ignore=[each for each in checks.CHECKS if each != "test-lock"])
+    (finding,) = checks.run_checks([Facts("a", test_lock_errors={"lock": reply})], options)
+    assert finding.remedy
+    assert ("ACL" in finding.remedy) == is_denial
+
+
 @pytest.mark.parametrize("check", ["same-server", "role", "failover", "eviction", "persistence"])
 def test_missing_info_fields_are_unknown(check):
     """Some providers remove fields."""

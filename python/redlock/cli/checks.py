@@ -370,6 +370,8 @@ _FAILED_STEP_EFFECTS = {
     "status": "`status` and `locked` do not work",
     "release": "locks cannot be released, so they stay held until they expire",
 }
+# Inside a script, a denial has the generic code ERR. Its text mentions the ACL only since Redis 7.
+_DENIAL_TEXTS = ("NOPERM", "ACL", "The user executing the script")
 
 
 def _check_test_lock(deployment: Deployment) -> Iterator[Finding]:
@@ -381,8 +383,14 @@ def _check_test_lock(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 f"failed the {step} step: {reply}",
                 _FAILED_STEP_EFFECTS[step],
-                "check the user's ACL permissions; if the user is restricted to a key pattern, pass a matching --name",
+                _test_lock_remedy(reply),
             )
+
+
+def _test_lock_remedy(reply: str) -> str:
+    if any(text in reply for text in _DENIAL_TEXTS):
+        return "check the user's ACL permissions; if the user is restricted to a key pattern, pass a matching --name"
+    return "check that the server accepts writes and replies within your timeouts"
 
 
 def _check_tls(deployment: Deployment) -> Iterator[Finding]:
