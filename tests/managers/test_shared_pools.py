@@ -79,6 +79,12 @@ def test_different_settings_use_separate_connections(three, options):
     assert all(set(one) < set(both) for one, both in zip(first, ids(servers), strict=True))
 
 
+def test_unverified_tls_connection_is_not_shared(masters, make_tls_proxy, authority):
+    url = make_tls_proxy(masters(1)[0], authority.server).url
+    lock_and_unlock(Redlock([f"{url}?ssl_cert_reqs=none"]))
+    assert Redlock([url], 1).lock("r", TTL) is False, "the system does not trust the test CA"
+
+
 def test_connections_are_not_shared_between_users(three):
     servers, first = three
     for server in servers:
