@@ -214,16 +214,18 @@ def test_acquire_raises_if_majority_hangs(servers, dlm):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fail", [Server.kill, Server.freeze])
-def test_outage_takes_precedence_over_contention(servers, interface, make_proxy, fail):
-    """With one server left, no client can acquire the lock. The error is the same once the failures are known."""
-    survivor = make_proxy(servers[0])
-    dlm = interface.manager([survivor, *servers[1:]])
-    warm(dlm, servers)
-    survivor.delay = 0.15  # otherwise its refusal and one failure may decide a round before the other failure is known
+def test_outage_takes_precedence_over_contention(servers, dlm, fail):
+    """With one server left, no client can acquire the lock, whether or not it is held."""
     occupy(servers[:1])
     for server in servers[1:]:
         fail(server)
-    for timeout in (0, 0, 0.2):
+
+    def are_both_failures_known():
+        assert_refused(dlm, timeout=0)  # the refusal and one failure can decide this attempt, with either error
+        return all(server.failure for server in dlm.stats().servers[1:])
+
+    wait_until(are_both_failures_known)
+    for timeout in (0, 0.2):
         assert type(assert_refused(dlm, timeout=timeout)) is QuorumUnavailable
 
 
