@@ -292,6 +292,9 @@ impl World {
         client_state.paused_until = client_state.paused_until.max(now + duration);
         let until = client_state.paused_until;
         self.schedule(until, Event::Resume { client });
+        for master in self.masters() {
+            self.record_outage(client, master, until);
+        }
     }
 
     pub fn resume(&mut self, client: usize) {
@@ -372,5 +375,6 @@ impl World {
     pub fn mark_faulty(&mut self, client: usize, master: usize, until: Nanos) {
         let faulty_until = &mut self.faulty_until[client][master];
         *faulty_until = (*faulty_until).max(until);
+        self.record_outage(client, master, until);
     }
 }

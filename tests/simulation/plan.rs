@@ -319,7 +319,7 @@ pub fn run_length(ttl_ms: u64) -> Nanos {
     (8 * ttl_ms * MS).clamp(2 * SECOND, 10 * SECOND)
 }
 
-fn draw_master(random: &mut StdRng) -> MasterPlan {
+pub fn draw_master(random: &mut StdRng) -> MasterPlan {
     MasterPlan { kind: one_of(random, &Kind::ALL), ppm: draw_clock_rate(random) }
 }
 

@@ -2,11 +2,13 @@
 
 use rand::RngExt;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use redlock::timing::REPLY_TIMEOUT;
 use strum::EnumIter;
 
+use crate::simulation::checks::majority::{MIN_SURVIVING_TTL_MS, RECOVERY_TIME};
 use crate::simulation::faults::Fault;
-use crate::simulation::plan::{Plan, SEND_BUFFER_BYTES, draw_client, log_uniform, one_of, run_length};
+use crate::simulation::plan::{Plan, SEND_BUFFER_BYTES, draw_client, draw_master, log_uniform, one_of, run_length};
 use crate::simulation::server::master::Kind;
 use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 
@@ -15,6 +17,9 @@ const CYCLE: u64 = 20;
 
 /// How often the callers of [`Scenario::SimultaneousCallers`] start. The previous lock has long expired by then.
 pub const CRON_INTERVAL: Nanos = 5 * SECOND;
+
+/// How often the callers of [`Scenario::RollingFaults`] start. Each such episode has one fault, and the recovery time.
+pub const EPISODE: Nanos = 16 * SECOND;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumIter)]
 pub enum Scenario {
@@ -50,6 +55,9 @@ pub enum Scenario {
     /// One master after another is down or cut off for longer than the TTL, with hardly a break in between. Long leases
     /// move from one quorum to the next, while replies to repairs and to `owned()` are still on their way.
     MovingQuorum,
+    /// A series of faults, each of which hits a minority of three or five masters, and heals in time for the next.
+    /// Callers race for long leases just as each fault begins.
+    RollingFaults,
 }
 
 impl Plan {
@@ -66,6 +74,7 @@ impl Plan {
             11 if self.is_small() && random.random_bool(0.5) => Scenario::Overload,
             12 if self.is_small() && self.masters.len() > 2 => Scenario::MovingQuorum,
             13 if self.is_small() => Scenario::BlockedEventLoop,
+            14 if self.is_small() && self.masters.len() > 2 && random.random_bool(0.5) => Scenario::RollingFaults,
             15 if self.is_small() => Scenario::SimultaneousCallers,
             17 => Scenario::Deletions,
             _ => Scenario::Random,
@@ -94,6 +103,7 @@ impl Plan {
             Scenario::RefusedTokens => self.draw_refused_tokens(random),
             Scenario::BusyReaders => self.draw_busy_readers(random),
             Scenario::MovingQuorum => self.draw_moving_quorum(random),
+            Scenario::RollingFaults => self.draw_rolling_faults(random),
         }
     }
 
@@ -310,6 +320,54 @@ impl Plan {
             at += duration + log_uniform(random, 10, self.ttl_ms / 2) * MS;
         }
         self.end = at;
+    }
+
+    fn draw_rolling_faults(&mut self, random: &mut StdRng) {
+        const EPISODES: u64 = 5;
+        self.use_fast_network(random);
+        self.masters = (0..one_of(random, &[3, 5])).map(|_| draw_master(random)).collect();
+        self.untracked.resize(self.masters.len(), false);
+        self.clients.truncate(2);
+        self.set_workers(|| random.random_range(1..=2));
+        self.draw_delays(random);
+        self.set_delays(|| random.random_range(MS / 10..=2 * MS));
+        self.socket_timeout = one_of(random, &[200 * MS, as_nanos(REPLY_TIMEOUT), as_nanos(REPLY_TIMEOUT), 5 * SECOND]);
+        self.ttl_ms = log_uniform(random, MIN_SURVIVING_TTL_MS, 4000);
+        self.attempts = random.random_range(1..=3);
+        self.timeout = self.timeout.map(|_| SECOND);
+        self.renews = 1.0;
+        self.cancels = 0.0;
+        self.monitored /= 5.0;
+        self.operations = usize::MAX;
+        self.end = EPISODES * EPISODE;
+
+        for episode in 2..=EPISODES {
+            // The fault precedes the acquisitions, or follows them before the first renewal.
+            let offset = random.random_range(0..self.ttl_ms * MS / 3);
+            let at = if random.random_bool(0.5) { episode * EPISODE - offset } else { episode * EPISODE + offset };
+            // A restarted master needs another eighth of the duration to load its data.
+            let longest = (EPISODE - RECOVERY_TIME - 2 * self.ttl_ms * MS / 3) * 8 / 9;
+            let duration = random.random_range(600 * MS..longest);
+            let mut masters: Vec<_> = (0..self.masters.len()).collect();
+            masters.shuffle(random);
+            for &master in &masters[..self.largest_minority()] {
+                self.draw_outage(master, at, duration, random);
+            }
+        }
+    }
+
+    /// Makes `master` unavailable to all clients, in one of the tolerated ways.
+    fn draw_outage(&mut self, master: usize, at: Nanos, duration: Nanos, random: &mut StdRng) {
+        let clients = 0..self.clients.len();
+        let reset = random.random_bool(0.5);
+        let faults = match random.random_range(0..6) {
+            0 | 1 => vec![Fault::Freeze { master, duration }],
+            2 => vec![Fault::Kill { master, duration, loses_data: false }],
+            3 => vec![Fault::PowerCut { master, duration, loses_data: false }],
+            4 => clients.map(|client| Fault::Stall { client, master, duration, reset }).collect(),
+            _ => clients.map(|client| Fault::HalfOpen { client, master }).collect(),
+        };
+        self.faults.extend(faults.into_iter().map(|fault| (at, fault)));
     }
 
     /// Removes all faults, late packets, fragments and small send buffers.

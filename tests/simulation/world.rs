@@ -416,7 +416,8 @@ impl World {
     /// Records that a check failed, unless the run already has a violation of this kind. `ops` are the operations
     /// involved, whose locks and lock values are added to the message.
     pub fn violation(&mut self, violation: Violation, ops: &[usize], what: &str) {
-        if self.violations.contains_key(&violation) {
+        let is_checked = self.plan.assumptions_hold() || violation.is_checked_without_assumptions();
+        if !is_checked || self.violations.contains_key(&violation) {
             return;
         }
         let mut lines = vec![format!("at {}: {what}", format_time(self.now()))];

@@ -7,6 +7,7 @@ use redlock::engine::request::{Request, Retry};
 use redlock::timing::REPLY_TIMEOUT;
 
 use crate::simulation::checks::history::Op;
+use crate::simulation::checks::majority::RECOVERY_TIME;
 use crate::simulation::host::lock;
 use crate::simulation::network::Conn;
 use crate::simulation::plan::Plan;
@@ -129,9 +130,9 @@ impl World {
         client.total_paused > op.start.total_paused || client.paused_at >= op.start.at
     }
 
-    /// Whether a client could reach a master from a second before `since`, which lets its backoff elapse.
+    /// Whether a client could reach a master from a second before `since`, which is the longest delay of a repair.
     ///
-    /// This is how the checks learn of faults: see `faults.rs`.
+    /// Limit (guarantee 4): keys are only removed from reachable masters. See `faults.rs` for how faults are recorded.
     pub fn was_healthy(&self, client: usize, master: usize, since: Nanos) -> bool {
         let faulty_until = self.faulty_until[client][master];
         let has_recovered = faulty_until == 0 || faulty_until + SECOND < since;
@@ -140,8 +141,15 @@ impl World {
         has_recovered && self.plan.timeouts_cover_latency() && !conns.any(is_impaired)
     }
 
-    /// How many masters were healthy during the current call of `op`.
-    pub fn count_healthy(&self, op: &Op) -> usize {
-        self.masters().filter(|&master| self.was_healthy(op.client, master, op.start.at)).count()
+    /// Whether a call that began at `since` could count on a master. Calls back off for much longer than repairs.
+    ///
+    /// Limit (guarantees.md): a master counts again after the recovery time.
+    pub fn could_vote(&self, client: usize, master: usize, since: Nanos) -> bool {
+        self.was_healthy(client, master, since.saturating_sub(RECOVERY_TIME - SECOND))
+    }
+
+    /// How many masters the current call of `op` could count on.
+    pub fn count_voters(&self, op: &Op) -> usize {
+        self.masters().filter(|&master| self.could_vote(op.client, master, op.start.at)).count()
     }
 }

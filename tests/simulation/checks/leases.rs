@@ -29,6 +29,8 @@ pub struct LeaseRecord {
     /// Whether the driver was descheduled while releasing the lease. Some connections may have opened too late.
     pub is_released_late: bool,
     is_renewed: bool,
+    /// When `max_hold` elapses, if it is set.
+    pub max_hold_at: Option<Nanos>,
     /// The shortest TTL that the holder has requested. An extension may take half its TTL.
     shortest_ttl: Ttl,
     /// When the holder left the release to the driver, by the client's clock.
@@ -60,12 +62,14 @@ pub struct ExtensionRecord {
     pub ttl: Ttl,
     /// The lock's deadline, if the caller knows it.
     pub valid_until: Option<Instant>,
+    /// When the lease would have been reported lost, by its holder's clock. A renewal may postpone that later.
+    pub lost_at: Instant,
     pub start: Start,
     pub local_start: Instant,
     /// How many masters had the lock, and how many had ever granted it.
     pub held_at_start: usize,
     pub grants_at_start: usize,
-    /// The masters that lacked the lock and could say so: they were healthy, and the client knew that.
+    /// The masters that lacked the lock and could say so.
     witnesses: Vec<usize>,
     driver_delay_before: Nanos,
 }
@@ -79,6 +83,7 @@ impl World {
             is_extending: false,
             is_released_late: false,
             is_renewed: false,
+            max_hold_at: None,
             shortest_ttl: lease.with(|state| state.ttl()),
             abandoned_at: None,
             release: None,
@@ -97,6 +102,7 @@ impl World {
         if let Some(max_hold) = max_hold {
             let client = self.history.ops[op].client;
             let at = self.true_time(client, self.local_time(client).after(max_hold));
+            self.lease_record(op).max_hold_at = Some(at);
             self.schedule(at, Event::CheckMaxHold { op });
         }
     }
@@ -148,12 +154,12 @@ impl World {
         let got_lock_just_in_time = |master: usize| {
             let facts = self.facts_of(op, &record.lease.lock_state().key, master);
             let was_in_flight = facts.iter().any(|facts| facts.last_granted_at >= call.start.at);
-            was_in_flight && facts.iter().all(|facts| facts.released && !facts.granted_after_release)
+            was_in_flight && facts.iter().all(|facts| facts.granted && !facts.granted_after_release)
         };
         let had_lock = |master: &usize| masters_on_release.contains(master) || got_lock_just_in_time(*master);
         let was_on_quorum = self.masters().filter(had_lock).count() >= self.quorum();
         let could_tell =
-            self.count_healthy(call) == self.nodes.len() && self.local_time(call.client) < record.expires_at();
+            self.count_voters(call) == self.nodes.len() && self.local_time(call.client) < record.expires_at();
         if !was_on_quorum && could_tell && record.lease.with(|state| state.loss()).is_none() {
             self.violation(
                 Violation::SilentLoss,
@@ -179,6 +185,7 @@ impl World {
         } else {
             self.check_notice_is_early(op);
             self.check_notice_is_due(op, reason);
+            self.check_lease_survives(op);
             self.check_loss_is_proven(op, "its holder was notified of a loss");
         }
     }
@@ -202,7 +209,7 @@ impl World {
     /// Whether something other than a tolerated fault may have removed the key of a lease.
     pub fn may_have_lost_key(&self, op: usize) -> bool {
         let lock_state = self.history.leases[&op].lease.lock_state();
-        self.was_deleted(&lock_state.resources, &lock_state.key) || !self.plan.assumptions_hold()
+        self.was_deleted(&lock_state.resources, &lock_state.key)
     }
 
     /// Checks that a release reports a loss only if the lease had expired or was deleted.
@@ -278,16 +285,15 @@ impl World {
             record.shortest_ttl = ttl;
         }
 
-        let is_witness = |&master: &usize| {
-            let (_, health) = &self.clients[client].healths[master];
-            !self.has_lock(master, lock_state) && health.is_healthy() && self.was_healthy(client, master, self.now())
-        };
+        let is_witness =
+            |&master: &usize| !self.has_lock(master, lock_state) && self.could_vote(client, master, self.now());
         ExtensionRecord {
             op,
             client,
             lock_state: Arc::clone(lock_state),
             ttl,
             valid_until,
+            lost_at: self.history.leases[&op].lease.with(|state| state.lost_at()),
             start: self.start_of_call(client),
             local_start: self.local_time(client),
             held_at_start: self.count_masters_with(lock_state),
@@ -385,7 +391,7 @@ impl World {
             || !self.are_drivers_prompt()
             || self.plan.late_per_mille > 0
             || self.plan.scenario == Scenario::BlockedEventLoop;
-        if !had_time || may_be_delayed || !self.plan.assumptions_hold() {
+        if !had_time || may_be_delayed {
             return;
         }
 
@@ -430,7 +436,10 @@ impl World {
                 }
             }
             ExtensionResult::Lease(Ok(())) => self.check_had_quorum(extension),
-            ExtensionResult::Lease(Err(Reason::Unavailable)) => self.check_no_loss_missed(extension),
+            ExtensionResult::Lease(Err(Reason::Unavailable)) => {
+                self.check_no_loss_missed(extension);
+                self.check_extension_succeeds(extension, blocked);
+            }
             ExtensionResult::Lease(Err(_)) => {}
         }
     }
@@ -445,7 +454,7 @@ impl World {
         let was_paused = self.clients[client].total_paused > start.total_paused || self.is_paused(client);
         // After a release, the extension contacts no more masters.
         let is_released = extension.lock_state.status().is_releasing() || release.is_some();
-        if !had_time || was_paused || is_released || is_renewed || !self.plan.assumptions_hold() {
+        if !had_time || was_paused || is_released || is_renewed {
             return;
         }
 

@@ -4,16 +4,16 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use redlock::engine::release::ReleaseReply;
-use redlock::engine::request::{Retry, Vote};
+use redlock::engine::request::Retry;
 use redlock::timing::REPLY_TIMEOUT;
-use redlock::wire::script::{Grant, Release};
+use redlock::wire::script::Release;
 
 use crate::simulation::checks::Violation;
 use crate::simulation::checks::bounds::{MAX_ROUNDS_PER_ATTEMPT, ROUNDING, with_clock_drift};
 use crate::simulation::checks::history::{Op, Start};
 use crate::simulation::network::MAX_PACKET_GAP;
 use crate::simulation::scenarios::Scenario;
-use crate::simulation::time::{MS, Nanos, as_nanos};
+use crate::simulation::time::{MS, Nanos};
 use crate::simulation::world::World;
 
 /// The round trips to open a connection, including a handshake that falls back to RESP2, with a tuned margin.
@@ -49,29 +49,6 @@ impl World {
         }
     }
 
-    /// Checks that a call that failed without a refusal contacted a quorum, if a healthy one existed.
-    pub fn check_quorum_contacted(&mut self, op: usize, votes: &[Vote]) {
-        let call = &self.history.ops[op];
-        // Even a call that is about to time out gets the reply timeout for its attempt.
-        let time_limit = match call.retry {
-            Retry::Until(timeout) => as_nanos(timeout.max(REPLY_TIMEOUT)),
-            Retry::Never | Retry::Count(_) => Nanos::MAX,
-        };
-        let had_time = self.plan.ttl_covers_latency(call.ttl_ms) && time_limit > self.plan.time_to_attempt();
-        let was_interrupted = call.is_cancelled || self.was_paused_during(call) || self.driver_delay_during(call) > 0;
-        if !had_time || was_interrupted || !self.plan.assumptions_hold() || votes.contains(&Ok(Grant::Refused)) {
-            return;
-        }
-
-        let conns = call.keys.iter().flat_map(|key| &self.history.rounds[key].conns);
-        let contacted: BTreeSet<usize> = conns.map(|&conn| self.conns[conn].master).collect();
-        let healthy = self.count_healthy(call);
-        if healthy >= self.quorum() && contacted.len() < self.quorum() {
-            let what = format!("op {op} contacted {contacted:?}, but {healthy} masters were healthy: {votes:?}");
-            self.violation(Violation::QuorumNotContacted, &[op], &what);
-        }
-    }
-
     /// Checks that a release over open connections returns promptly if a quorum is healthy.
     pub fn check_release_ignores_minority(&mut self, op: usize, replies: &[ReleaseReply]) {
         let call = &self.history.ops[op];
@@ -80,16 +57,11 @@ impl World {
         let may_await_verdict = is_split && self.was_released_earlier(op);
         let may_await_extension = self.is_renewed(op) || self.pending_extension(op).is_some();
         let may_be_delayed = self.was_paused_during(call) || self.plan.late_per_mille > 0 || !self.are_drivers_prompt();
-        if may_await_verdict
-            || may_await_extension
-            || may_be_delayed
-            || !call.is_connected
-            || !self.plan.assumptions_hold()
-        {
+        if may_await_verdict || may_await_extension || may_be_delayed || !call.is_connected {
             return;
         }
 
-        let healthy = self.count_healthy(call);
+        let healthy = self.count_voters(call);
         let took = self.now() - call.start.at;
         if healthy >= self.quorum() && took > self.plan.time_to_attempt() + call.backlog {
             let what = format!("op {op}: a release took {} µs with {healthy} fast masters", took / 1000);
@@ -186,7 +158,10 @@ impl World {
         if self.plan.scenario == Scenario::SimultaneousCallers {
             self.check_races();
         }
-        if self.plan.scenario == Scenario::HighLatency && self.stats.acquisitions == 0 && !self.history.ops.is_empty() {
+        // Limit (how-it-works.md): callers that lock different sets of names can keep splitting the votes.
+        let has_split_votes = self.plan.multi_resource > 0.0 && self.history.ops.iter().any(|op| op.saw_grant);
+        let has_progress = self.stats.acquisitions > 0 || has_split_votes || self.history.ops.is_empty();
+        if self.plan.scenario == Scenario::HighLatency && !has_progress {
             let ops = self.ops_where(|_| true);
             self.violation(Violation::NoProgressAtHighLatency, &ops, "no lock was acquired in the whole run");
         }

@@ -9,6 +9,7 @@ pub mod held;
 pub mod history;
 pub mod leases;
 pub mod liveness;
+pub mod majority;
 pub mod queue;
 pub mod replies;
 pub mod safety;
@@ -29,6 +30,10 @@ pub enum Violation {
     ReleasedWhileHeld,
     /// The engine never concludes from replies that a valid lock is lost while a quorum has that lock.
     UnprovenLoss,
+    /// A renewed lease survives as long as a majority of the masters is available.
+    LeaseLostDespiteMajority,
+    /// While a majority is available, a free lock is acquired, and no call fails for lack of masters.
+    CallFailedDespiteMajority,
     /// After a release or a failed attempt, the key is gone from every reachable master.
     KeyLeaked,
     /// After a failed attempt, each `SET` is followed by its release on the same connection.
@@ -67,8 +72,6 @@ pub enum Violation {
     RefreshWithoutBackoff,
     /// A client that no longer waits leaves the queue.
     StillQueued,
-    /// No call fails for lack of a quorum while a healthy quorum exists that was not contacted.
-    QuorumNotContacted,
     /// If an extension fails because too many masters have lost the lock, and they are able to report that, the caller
     /// is notified of the loss.
     ExtendMissedLoss,
@@ -103,4 +106,14 @@ pub enum Violation {
     SlowRelease,
     /// If no quorum has a lease when it is released, and all masters are reachable, the release reports the loss.
     SilentLoss,
+}
+
+impl Violation {
+    /// Whether this rule is checked in the runs that violate an assumption on purpose.
+    ///
+    /// Limit (guarantees.md): nothing is promised there. These runs count how often they have two holders, and show
+    /// that fencing tokens and the reported validity are not affected.
+    pub const fn is_checked_without_assumptions(self) -> bool {
+        matches!(self, Self::TwoHolders | Self::TokenOrder | Self::TokenNotStored | Self::ValidityOverstated)
+    }
 }

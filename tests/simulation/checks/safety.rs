@@ -160,9 +160,7 @@ impl World {
     /// Checks that a lease never becomes valid again, because another caller may hold its lock by then.
     fn check_expiry_is_final(&mut self) {
         let revived = self.safety.expired.iter().find(|holder| self.is_valid(holder));
-        if let Some(holder) = revived
-            && self.plan.assumptions_hold()
-        {
+        if let Some(holder) = revived {
             self.violation(Violation::Revived, &[holder.op], &format!("the lease of op {} is valid again", holder.op));
         }
     }
@@ -174,7 +172,7 @@ impl World {
         }
         if let Some(expiry) = self.quorum_expiry(holder) {
             holder.on_quorum_until = expiry;
-        } else if self.plan.assumptions_hold() {
+        } else {
             let what = format!("no quorum has a valid lock: {}", self.describe_lease(holder.op));
             self.violation(Violation::NoQuorum, &[holder.op], &what);
         }
@@ -188,7 +186,7 @@ impl World {
         let Some(holder) = self.safety.holders.iter().find(|holder| holder.op == op) else { return };
         let deadline = self.true_time(holder.client, self.history.leases[&op].expires_at());
         let is_covered = self.quorum_expiry(holder).is_some_and(|expiry| expiry >= deadline);
-        if !is_covered && self.is_valid(holder) && self.plan.assumptions_hold() {
+        if !is_covered && self.is_valid(holder) {
             let what = format!("a lease outlasts its key on a quorum: {}", self.describe_lease(op));
             self.violation(Violation::DeadlineNotCovered, &[op], &what);
         }
@@ -253,7 +251,7 @@ impl World {
     pub fn check_had_quorum(&mut self, extension: &ExtensionRecord) {
         let ExtensionRecord { op, held_at_start, .. } = *extension;
         let arrived = self.count_grants(op, &extension.lock_state.key) - extension.grants_at_start;
-        if held_at_start + arrived < self.quorum() && !self.is_renewed(op) && self.plan.assumptions_hold() {
+        if held_at_start + arrived < self.quorum() && !self.is_renewed(op) {
             self.violation(
                 Violation::Revived,
                 &[op],

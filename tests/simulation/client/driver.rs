@@ -134,6 +134,10 @@ impl Leases {
         if matches!(plan.scenario, Scenario::ReleaseByOthers | Scenario::Overload) {
             workload.deschedules = 0.0;
         }
+        if plan.scenario == Scenario::RollingFaults {
+            workload.deschedules = 0.0;
+            workload.max_hold = None;
+        }
         let drivers = plan.clients.iter().map(|_| Driver::default()).collect();
         Self { workload, random, inbox: Inbox::default(), drivers, unreleased: Vec::new(), releases: Vec::new() }
     }

@@ -6,13 +6,14 @@ use rand::RngExt;
 use redlock::quorum::Ownership;
 use tokio::sync::oneshot;
 
-use crate::simulation::time::MS;
+use crate::simulation::time::{MS, Nanos};
 use crate::simulation::world::{Event, World};
 
 /// A call of `owned()` in progress. A lease can have several.
 pub struct OwnershipCheck {
     op: usize,
     session: usize,
+    began: Nanos,
     result: oneshot::Receiver<Ownership>,
 }
 
@@ -34,7 +35,7 @@ impl World {
         let lease = Arc::clone(&self.history.leases[&op].lease);
         let result = self.slots[session].session.start(|context| async move { lease.check(&context).await.0 });
         self.runnable.insert(session);
-        self.ownership_checks.push(OwnershipCheck { op, session, result });
+        self.ownership_checks.push(OwnershipCheck { op, session, began: self.now(), result });
         self.schedule_ownership_check(worker, op);
     }
 
@@ -42,10 +43,13 @@ impl World {
     pub fn collect_ownership_checks(&mut self, session: usize) {
         let is_complete = |check: &OwnershipCheck| check.session == session && !check.result.is_empty();
         while let Some(index) = self.ownership_checks.iter().position(is_complete) {
-            let OwnershipCheck { op, mut result, .. } = self.ownership_checks.remove(index);
+            let OwnershipCheck { op, began, mut result, .. } = self.ownership_checks.remove(index);
             let ownership = result.try_recv().unwrap();
             self.log(|| format!("op {op}: owned() found {ownership:?}"));
             self.stats.ownership_checks += 1;
+            if ownership == Ownership::Unknown {
+                self.check_owned_succeeds(op, began);
+            }
             self.check_in_spare_session(session);
         }
     }

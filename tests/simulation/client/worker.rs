@@ -20,7 +20,7 @@ use crate::simulation::checks::history::Op;
 use crate::simulation::client::driver::drift_ms;
 use crate::simulation::client::holder::{Hold, by_value};
 use crate::simulation::plan::{Sharing, chance, log_uniform, resource_names};
-use crate::simulation::scenarios::{CRON_INTERVAL, Scenario};
+use crate::simulation::scenarios::{CRON_INTERVAL, EPISODE, Scenario};
 use crate::simulation::time::{MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
 
@@ -30,6 +30,8 @@ pub struct Worker {
     /// The session it always uses, unless it takes one from the pool.
     pub session: Option<usize>,
     pub activity: Activity,
+    /// Whether it holds a lock briefly every second, instead of racing for a long lease in each [`EPISODE`].
+    pub is_busy: bool,
 }
 
 /// How one step of an acquisition ended.
@@ -111,7 +113,8 @@ impl World {
             Sharing::Loop | Sharing::Pool => session,
         };
         let worker = self.workers.len();
-        self.workers.push(Worker { client, session, activity: Activity::Resting });
+        let is_busy = self.plan.scenario == Scenario::RollingFaults && self.random.random_bool(0.15);
+        self.workers.push(Worker { client, session, activity: Activity::Resting, is_busy });
         self.rest(worker);
     }
 
@@ -119,6 +122,8 @@ impl World {
     pub fn rest(&mut self, worker: usize) {
         let think_time = match self.plan.scenario {
             Scenario::SimultaneousCallers => CRON_INTERVAL - self.now() % CRON_INTERVAL,
+            Scenario::RollingFaults if self.workers[worker].is_busy => SECOND - self.now() % SECOND,
+            Scenario::RollingFaults => EPISODE - self.now() % EPISODE,
             Scenario::Overload => log_uniform(&mut self.random, self.plan.min_think_time, 20 * MS),
             _ => log_uniform(&mut self.random, self.plan.min_think_time, self.plan.ttl_ms * MS / 2),
         };
