@@ -90,8 +90,6 @@ pub enum Event {
     CheckMinHold { op: usize },
     /// A lease has reached `max_hold`.
     CheckMaxHold { op: usize },
-    /// By now, the key must be gone from all reachable masters.
-    CheckMaxHoldReleased { op: usize, driver_delay_before: Nanos },
     /// A holder is notified if its lock has expired.
     CheckExpiry { worker: usize, op: usize },
     /// The wait of a session ends before its deadline, and the clock is checked again.
@@ -152,7 +150,6 @@ pub struct Slot {
     pub is_in_driver: bool,
     /// The deadline for which an [`Event::Timer`] is scheduled.
     pub timer: Option<Nanos>,
-    pub turns: u64,
 }
 
 /// The outcome of one run.
@@ -351,7 +348,6 @@ impl World {
             is_driven: self.clients[client].plan.sharing == Sharing::Loop,
             is_in_driver: false,
             timer: None,
-            turns: 0,
         });
         session
     }
@@ -511,9 +507,6 @@ impl World {
             Event::CheckQueueEmpty { op } => self.check_queue_empty(op),
             Event::CheckMinHold { op } => self.check_min_hold(op),
             Event::CheckMaxHold { op } => self.check_max_hold(op),
-            Event::CheckMaxHoldReleased { op, driver_delay_before } => {
-                self.check_max_hold_released(op, driver_delay_before);
-            }
             Event::CheckExpiry { worker, op } => self.look_at_lease(worker, op),
             Event::Wake { session } => _ = self.runnable.insert(session),
         }
@@ -544,7 +537,6 @@ impl World {
     pub fn turn(&mut self, session: usize) {
         self.runnable.remove(&session);
         let slot = &mut self.slots[session];
-        slot.turns += 1;
         slot.session.turn();
 
         self.record_rounds();

@@ -82,16 +82,22 @@ impl Plan {
     }
 
     /// Whether an attempt fits into half of this TTL, after which the engine gives up on a round.
+    ///
+    /// Limit (guarantees.md): a master is only available if it responds much faster than the TTL.
     pub fn ttl_covers_latency(&self, ttl_ms: u64) -> bool {
         ttl_ms * MS / 2 > self.time_to_attempt()
     }
 
     /// Whether commands are written immediately, and an attempt fits into the reply and connect timeouts.
+    ///
+    /// Limit (guarantees.md): a master is only available if it responds much faster than the timeouts.
     pub fn timeouts_cover_latency(&self) -> bool {
         self.socket_timeout.min(as_nanos(REPLY_TIMEOUT)) > self.time_to_attempt() && !self.has_small_send_buffer()
     }
 
     /// Whether the run is fault-free, with enough time for every operation.
+    ///
+    /// Checker limit: in any other run, a delay or a missing key may be due to a fault rather than to the engine.
     pub fn is_ideal(&self, ttl_ms: u64) -> bool {
         self.is_fault_free() && self.ttl_covers_latency(ttl_ms) && self.timeouts_cover_latency()
     }
@@ -110,12 +116,16 @@ impl World {
     }
 
     /// Whether no driver thread is ever descheduled in this run.
+    ///
+    /// Limit (guarantees.md): the library can't run while its process is paused, and the same holds for its thread.
     pub fn are_drivers_prompt(&self) -> bool {
         self.max_driver_delay() == 0
     }
 
     /// Whether the send buffer is so small, or was so full, that a command may be written long after the engine decided
     /// to send it, or never.
+    ///
+    /// Checker limit: the history shows when a command was written, but not when the engine decided to send it.
     pub fn may_delay_writes(&self, conn: usize) -> bool {
         self.plan.has_small_send_buffer() || lock(&self.conns[conn].socket).was_full
     }

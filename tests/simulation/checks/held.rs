@@ -11,7 +11,7 @@ impl World {
     pub fn check_release_spares_holder(&mut self, master: usize, key: &[u8]) {
         let Some(round) = self.history.rounds.get(key) else { return };
         let op = round.op;
-        if self.safety.held_key(op).is_some_and(|held| held == key) && self.is_lease_valid(op) {
+        if self.safety.held_key(op).is_some_and(|held| held == key) {
             let what = format!("master {master} got a release of a held lock: {}", self.describe_lease(op));
             self.violation(Violation::ReleasedWhileHeld, &[op], &what);
         }
@@ -46,10 +46,5 @@ impl World {
             let what = format!("a quorum has the lock of op {op}, but {conclusion}: {}", self.describe_lease(op));
             self.violation(Violation::UnprovenLoss, &[op], &what);
         }
-    }
-
-    fn is_lease_valid(&self, op: usize) -> bool {
-        let record = &self.history.leases[&op];
-        record.lease.with(|state| state.failure_reason(self.local_time(record.client))).is_none()
     }
 }

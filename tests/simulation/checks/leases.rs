@@ -26,8 +26,6 @@ pub struct LeaseRecord {
     pub client: usize,
     /// Set when the engine writes an extension, and cleared when it reports the result.
     pub is_extending: bool,
-    /// Whether the driver was descheduled while releasing the lease. Some connections may have opened too late.
-    pub is_released_late: bool,
     is_renewed: bool,
     /// When `max_hold` elapses, if it is set.
     pub max_hold_at: Option<Nanos>,
@@ -81,7 +79,6 @@ impl World {
             lease: Arc::clone(lease),
             client: self.history.ops[op].client,
             is_extending: false,
-            is_released_late: false,
             is_renewed: false,
             max_hold_at: None,
             shortest_ttl: lease.with(|state| state.ttl()),
@@ -143,8 +140,8 @@ impl World {
 
     /// Checks that a holder's completed release of its lease was quick, and reported a loss if there was one.
     ///
-    /// A `SET` that was still in flight counts toward the quorum. For example, master 0 loses the key, and master 2 only
-    /// gets it just ahead of the release. Two of three replies then show the lock, so the holder cannot see a loss.
+    /// Limit (guarantees.md): a loss is only reported if the replies show it. For example, master 0 loses the key, and
+    /// master 2 only gets it just ahead of the release. Two of three replies then show the lock.
     pub fn check_lease_release(&mut self, op: usize) {
         let record = &self.history.leases[&op];
         let Some(masters_on_release) = &record.masters_on_release else { return };
@@ -158,8 +155,8 @@ impl World {
         };
         let had_lock = |master: &usize| masters_on_release.contains(master) || got_lock_just_in_time(*master);
         let was_on_quorum = self.masters().filter(had_lock).count() >= self.quorum();
-        let could_tell =
-            self.count_voters(call) == self.nodes.len() && self.local_time(call.client) < record.expires_at();
+        // Limit (guarantee 2): only replies that arrive in time show a loss.
+        let could_tell = self.local_time(call.client) < record.expires_at();
         if !was_on_quorum && could_tell && record.lease.with(|state| state.loss()).is_none() {
             self.violation(
                 Violation::SilentLoss,
@@ -207,6 +204,8 @@ impl World {
     }
 
     /// Whether something other than a tolerated fault may have removed the key of a lease.
+    ///
+    /// Limit (guarantees.md): `DEL` is not tolerated.
     pub fn may_have_lost_key(&self, op: usize) -> bool {
         let lock_state = self.history.leases[&op].lease.lock_state();
         self.was_deleted(&lock_state.resources, &lock_state.key)
@@ -239,6 +238,8 @@ impl World {
         if !record.is_renewed || now < record.expires_at() {
             return;
         }
+        // Limit (guarantees.md): the library can't run while its process is paused. After a suspend, it only resumes at
+        // the end of its current wait.
         let mut running_since = self.driver_resumes_at(record.client);
         if self.plan.scenario == Scenario::Suspends {
             running_since += MAX_WAIT;
@@ -310,7 +311,7 @@ impl World {
             self.lease_record(op).is_extending = true;
             self.record_change(op);
         }
-        // Another client cannot know of the release. Its extension is harmless, because it never creates a key.
+        // Checker limit: another client cannot know of the release. Its extension never creates a key.
         let is_by_holder = self.conns[conn].client == self.history.ops[op].client;
         if is_by_holder && self.was_released_earlier(op) && !self.may_delay_writes(conn) {
             self.violation(
@@ -383,18 +384,19 @@ impl World {
     /// Checks that a lease's extension did not fail although a healthy quorum had the lock.
     fn check_failed_extension(&mut self, op: usize, began: Instant) {
         let LeaseRecord { ref lease, client, shortest_ttl, .. } = self.history.leases[&op];
+        // Limits (guarantees.md): a lease needs masters that respond much faster than its TTL, a running process and an
+        // unblocked event loop.
         let requested_ttl = lease.with(|state| state.capped(began, shortest_ttl));
         let finished_by = began.after(Duration::from_nanos(self.plan.time_to_attempt()));
         let had_time =
             self.plan.ttl_covers_latency(requested_ttl.ms) && finished_by < lease.with(|state| state.lost_at());
-        let may_be_delayed = self.was_ever_paused(client)
-            || !self.are_drivers_prompt()
-            || self.plan.late_per_mille > 0
-            || self.plan.scenario == Scenario::BlockedEventLoop;
+        let may_be_delayed = !self.are_drivers_prompt() || self.plan.scenario == Scenario::BlockedEventLoop;
         if !had_time || may_be_delayed {
             return;
         }
 
+        // Limit (guarantees.md): a master has a recovery time, of which this check allows a second plus the TTL.
+        // Checker limit: a master that got the lock during the extension may have replied before that.
         let one_ttl_ago = self.now().saturating_sub(lease.with(|state| state.ttl()).ms * MS);
         let could_extend = |&master: &usize| {
             let facts = self.facts_of(op, &lease.lock_state().key, master);
@@ -418,7 +420,7 @@ impl World {
         let op = extension.op;
         let mut bound = self.plan.extension_bound(extension.ttl.ms);
         if matches!(result, ExtensionResult::Lease(_)) {
-            // The extension may have to wait for a renewal.
+            // Checker limit: the time that the extension waited for a renewal is not recorded.
             let driver_delay = self.total_driver_delay(self.history.ops[op].client) - extension.driver_delay_before;
             bound += blocked + self.lease_bound() + driver_delay;
         }
@@ -447,14 +449,14 @@ impl World {
     /// Checks that an extension which reported an outage could not have confirmed a loss instead.
     fn check_no_loss_missed(&mut self, extension: &ExtensionRecord) {
         let ExtensionRecord { op, client, start, .. } = *extension;
-        let LeaseRecord { is_renewed, release, .. } = self.history.leases[&op];
+        // Limits (guarantees.md): a loss is only reported if the replies show it in time, and the process is running.
         let finished_by = extension.local_start.after(Duration::from_nanos(self.plan.time_to_attempt()));
         let had_time = self.plan.ttl_covers_latency(extension.ttl.ms)
             && extension.valid_until.is_none_or(|until| finished_by < until);
         let was_paused = self.clients[client].total_paused > start.total_paused || self.is_paused(client);
-        // After a release, the extension contacts no more masters.
-        let is_released = extension.lock_state.status().is_releasing() || release.is_some();
-        if !had_time || was_paused || is_released || is_renewed {
+        // Limit (guarantee 3): a release ends the lock, so the extension contacts no more masters.
+        let is_released = extension.lock_state.status().is_releasing() || self.history.leases[&op].release.is_some();
+        if !had_time || was_paused || is_released {
             return;
         }
 
@@ -488,35 +490,20 @@ impl World {
     pub fn check_min_hold(&mut self, op: usize) {
         let call = &self.history.ops[op];
         let masters = self.count_masters_with(self.history.leases[&op].lease.lock_state());
+        // Limit (`Redlock.unlock`): a release by value ignores `min_hold`.
         if masters < self.quorum() && !call.is_released_by_key && self.plan.is_ideal(call.ttl_ms) {
             self.violation(Violation::MinHoldIgnored, &[op], &format!("op {op}: {masters} masters have the lock"));
         }
     }
 
-    /// Checks that a lease has ended when its `max_hold` elapses.
+    /// Checks that a lease has ended when its `max_hold` elapses, and that its key is gone soon afterward.
     pub fn check_max_hold(&mut self, op: usize) {
         let LeaseRecord { ref lease, client, .. } = self.history.leases[&op];
         let remaining = lease.with(|state| state.remaining(self.local_time(client)));
         if remaining > Duration::ZERO {
             self.violation(Violation::MaxHoldExceeded, &[op], &format!("op {op}: {remaining:?} are left of its lease"));
         }
-        let driver_delay_before = self.total_driver_delay(client);
-        self.schedule_in(self.time_to_end_lease(), Event::CheckMaxHoldReleased { op, driver_delay_before });
-    }
-
-    /// Checks that the key is gone some time after `max_hold`, unless the driver was descheduled.
-    pub fn check_max_hold_released(&mut self, op: usize, driver_delay_before: Nanos) {
-        let LeaseRecord { ref lease, client, .. } = self.history.leases[&op];
-        let key = lease.lock_state().key.clone();
-        let due = self.clients[client].paused_until + self.time_to_end_lease();
-        if self.now() < due {
-            self.schedule(due, Event::CheckMaxHoldReleased { op, driver_delay_before });
-        } else if self.total_driver_delay(client) == driver_delay_before {
-            self.check_key_gone(&key);
-        }
-    }
-
-    fn time_to_end_lease(&self) -> Nanos {
-        self.lease_bound() + self.plan.time_to_deliver()
+        let key = self.history.leases[&op].lease.lock_state().key.clone();
+        self.schedule_in(self.lease_bound() + self.plan.time_to_deliver(), Event::CheckKeyGone { key });
     }
 }

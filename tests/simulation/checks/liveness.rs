@@ -52,12 +52,14 @@ impl World {
     /// Checks that a release over open connections returns promptly if a quorum is healthy.
     pub fn check_release_ignores_minority(&mut self, op: usize, replies: &[ReleaseReply]) {
         let call = &self.history.ops[op];
-        // If the first replies disagree, a lease waits for the master that decides whether it was lost.
+        // Limit (guarantees.md): a hung master can delay a call. A lease waits for a renewal in progress, and for the
+        // master that decides whether it was lost. Any release waits for the connections that it needs.
         let is_split = replies.contains(&Ok(Release::Absent)) && replies.contains(&Ok(Release::Released));
         let may_await_verdict = is_split && self.was_released_earlier(op);
-        let may_await_extension = self.is_renewed(op) || self.pending_extension(op).is_some();
+        let may_await_renewal = self.is_renewed(op);
+        // Checker limit: these delays, like the call's `backlog`, look the same as a wait for the minority.
         let may_be_delayed = self.was_paused_during(call) || self.plan.late_per_mille > 0 || !self.are_drivers_prompt();
-        if may_await_verdict || may_await_extension || may_be_delayed || !call.is_connected {
+        if may_await_verdict || may_await_renewal || may_be_delayed || !call.is_connected {
             return;
         }
 
@@ -71,8 +73,8 @@ impl World {
 
     /// Checks that each race had a winner. A race consists of the calls that began at the same moment.
     ///
-    /// A slow caller can leave a race unsettled in two ways, which `docs/how-it-works.md` states as a limit. Those
-    /// races are only counted, and the long run checks that they are rare.
+    /// Limit (how-it-works.md): a delayed caller can leave a race unsettled. Those races are only counted, and the long
+    /// run checks that they are rare.
     fn check_races(&mut self) {
         let starts: BTreeSet<_> = self.history.ops.iter().map(|call| call.wait.start).collect();
         for began in starts {
@@ -102,10 +104,11 @@ impl World {
     /// Checks that an uncontended acquisition succeeds in its first round, without unnecessary round trips.
     pub fn check_uncontended_acquire(&mut self, op: usize, is_acquired: bool) {
         let call = &self.history.ops[op];
+        // Checker limit: the history does not show how much of the time was spent waiting for other callers.
         if call.is_contended || !self.plan.is_ideal(call.ttl_ms) {
             return;
         }
-        // If the driver was descheduled, the first round or the whole call may have timed out.
+        // Limit (guarantees.md): if the driver was descheduled, the first round or the whole call may have timed out.
         let driver_delay = self.driver_delay_during(call);
         let elapsed = Duration::from_nanos(self.clients[call.client].clock.monotonic() - call.start.monotonic);
         let has_timed_out = matches!(call.retry, Retry::Until(timeout) if elapsed >= timeout.max(REPLY_TIMEOUT));

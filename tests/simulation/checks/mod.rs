@@ -2,6 +2,11 @@
 //!
 //! Start with `safety.rs`. The simulator reports what happens to `history.rs` and `leases.rs`, which run the checks.
 //! A check may schedule another one, but never draws a random number or changes a client, a master or the network.
+//!
+//! A check tests what the guides promise, not what the engine happens to do. Each exemption is marked as one of:
+//!
+//! - `Limit (page)`: that page of the guides states the limit.
+//! - `Checker limit`: the checker cannot tell whether the engine is at fault.
 
 pub mod bounds;
 pub mod cleanup;
@@ -104,7 +109,7 @@ pub enum Violation {
     EarlyLoss,
     /// The release of a lease returns within a second, or within the masters' own timeout if that is longer.
     SlowRelease,
-    /// If no quorum has a lease when it is released, and all masters are reachable, the release reports the loss.
+    /// If no quorum has a lease when it is released, and the replies arrive in time, the release reports the loss.
     SilentLoss,
 }
 

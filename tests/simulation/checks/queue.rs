@@ -39,7 +39,7 @@ impl World {
     /// Checks a waiter when it retries or gives up.
     pub fn check_waiter(&mut self, op: usize) {
         let call = &self.history.ops[op];
-        if !call.keys.is_empty() && !call.is_cancelled && self.has_seen_no_fault(call) {
+        if self.has_seen_no_fault(call) {
             self.check_wakeup(op);
             self.check_retry_rate(op);
         }
@@ -57,6 +57,7 @@ impl World {
         let last_active_at = in_session.map(|other| other.last_active_at).max();
         let idle_since = free_at.flatten().copied().max(last_active_at).unwrap_or(0);
 
+        // Limit (how-it-works.md): it takes about a second to skip each crashed or frozen waiter.
         let mut sleep = self.plan.retry_delay + LOST_NOTIFICATIONS_DELAY;
         if !self.plan.is_fault_free() || !self.are_drivers_prompt() {
             sleep += STOPPED_WAITERS_DELAY;
@@ -88,6 +89,8 @@ impl World {
     /// Checks, at the end of a wait, that the lock was not free for long while one call or another waited for it.
     pub fn check_lock_was_not_idle(&mut self, op: usize) {
         let call = &self.history.ops[op];
+        // Limits (how-it-works.md): `lock()` does not queue, and waiters poll without client tracking.
+        // Checker limit: a call for several names may be waiting for a lock other than the free one.
         let all_share_queues = self.plan.timeout.is_some() && self.plan.multi_resource == 0.0;
         if !self.is_everyone_prompt(call) || !all_share_queues || !self.plan.always_notifies() {
             return;
@@ -103,7 +106,8 @@ impl World {
 
         let mut allowed = self.plan.time_to_queue();
         if self.plan.late_pushes > 0.0 {
-            allowed += 3 * MAX_PUSH_DELAY; // for reaching second place, for reaching the head, and for the release
+            // Checker limit: three notifications may each be late, for second place, for the head and for the release.
+            allowed += 3 * MAX_PUSH_DELAY;
         }
         if self.plan.is_semaphore {
             // Limit (how-it-works.md): a semaphore is polled while a permit is free. `MGET` also does not report when a
@@ -136,6 +140,7 @@ impl World {
     /// Checks that the queue is empty, unless another call waits for the same lock or did so just now.
     pub fn check_queue_empty(&mut self, op: usize) {
         let resources = &self.history.ops[op].wanted;
+        // Checker limit: a ticket does not show which call it belongs to.
         let recently = self.now() - self.plan.time_to_deliver();
         let mut rivals = self.history.ops.iter().filter(|other| other.overlaps(resources));
         if rivals.any(|other| other.is_waiting() || other.last_active_at > recently) {
@@ -192,12 +197,11 @@ impl World {
     /// Checks that a waiter does not acquire a lock while an earlier call of the same session waits for it.
     pub fn check_arrival_order(&mut self, op: usize) {
         let call = &self.history.ops[op];
-        // Readers and semaphore callers make their attempts concurrently.
+        // Limit (how-it-works.md): the order is not guaranteed. Readers and semaphore callers make their attempts
+        // concurrently, and a fault or a missed wake-up lets the next waiter go first.
         let is_exclusive = !self.plan.is_semaphore && !call.is_reader();
-        // A waiter that misses its wake-up is bypassed by the next one.
-        let are_all_woken =
-            self.plan.lost_pushes == 0.0 && !self.plan.untracked.contains(&true) && self.are_drivers_prompt();
-        let was_in_queue = (call.keys.len() > 1 || call.has_queued()) && !self.may_be_outside_queue(call);
+        let are_all_woken = !self.plan.untracked.contains(&true) && self.are_drivers_prompt();
+        let was_in_queue = !self.may_be_outside_queue(call);
         let is_undisturbed = self.has_seen_no_fault(call) || self.plan.scenario == Scenario::BusyMachine;
         if !(is_exclusive && are_all_woken && was_in_queue && is_undisturbed) {
             return;
@@ -207,6 +211,7 @@ impl World {
         let bypassed = self.history.ops.iter().position(|other| {
             // A caller that needs several locks may be bypassed by one that needs only the free ones.
             let shares_place = other.session == call.session && other.role == call.role && names(other) == names(call);
+            // Checker limit: a canceled call leaves the queue before the history sees it return.
             let is_in_queue = other.is_waiting()
                 && !other.is_cancelled
                 && !self.may_be_outside_queue(other)
@@ -221,16 +226,19 @@ impl World {
     /// Checks that a reader whose first round succeeded did not bypass a waiting writer.
     pub fn check_no_writer_bypassed(&mut self, op: usize) {
         let reader = &self.history.ops[op];
+        // Checker limit: a reader with several rounds may have been waiting before the writer.
         if reader.role != Some(Role::Reader) || reader.keys.len() > 1 || !self.is_everyone_prompt(reader) {
             return;
         }
         let mut time_to_close_gate = self.plan.time_to_queue() + MAX_PUSH_DELAY;
         if !self.plan.always_notifies() {
+            // Limit (how-it-works.md): waiters poll without client tracking.
             time_to_close_gate += POLLING_WRITER_DELAY;
         }
         let cutoff = reader.start.at.saturating_sub(time_to_close_gate + GATE_TAKEOVER_DELAY);
 
-        // With several waiters, the gate may have been another's. A call that returned quickly did not really wait.
+        // A call that returned quickly did not really wait.
+        // Checker limit: with several waiters, the gate may have been another's.
         let shortest_wait = time_to_close_gate / 10; // tuned
         let has_waited = |other: &Op| other.wait.end > cutoff.max(other.wait.start + shortest_wait);
         let may_be_ahead = |other: &Op| other.role != Some(Role::Reader) || other.start.at < cutoff;
@@ -250,6 +258,8 @@ impl World {
     }
 
     /// Whether no fault has affected the client of `op` so far, and its timeouts are long enough.
+    ///
+    /// Checker limit: the history does not show which delays and rounds a fault has caused.
     fn has_seen_no_fault(&self, op: &Op) -> bool {
         let is_network_healthy =
             self.faulty_until[op.client].iter().all(|&until| until == 0) && self.plan.late_per_mille == 0;
@@ -257,9 +267,9 @@ impl World {
         is_network_healthy && has_time && !self.was_ever_paused(op.client)
     }
 
-    /// Whether the run is fault-free, and no driver or event loop is ever delayed.
+    /// Whether the run is fault-free, and no driver is ever delayed.
     fn is_everyone_prompt(&self, op: &Op) -> bool {
-        self.plan.is_ideal(op.ttl_ms) && self.are_drivers_prompt() && self.plan.scenario != Scenario::BlockedEventLoop
+        self.plan.is_ideal(op.ttl_ms) && self.are_drivers_prompt()
     }
 
     /// Whether the last round of a call lost its fencing token, because an operator deleted the lock in mid-round.
@@ -272,6 +282,8 @@ impl World {
     }
 
     /// Whether a call never queues, or is so close to its timeout that it may have left the queue.
+    ///
+    /// Limit (how-it-works.md): callers outside the queue can starve.
     fn may_be_outside_queue(&self, op: &Op) -> bool {
         const MARGIN: Nanos = 10 * MS; // tuned
         let Retry::Until(timeout) = op.retry else { return true };

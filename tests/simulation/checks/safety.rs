@@ -14,11 +14,11 @@
 //!
 //! # What they exempt
 //!
-//! - A lock that an operator deleted (`Fault::Delete`) after its round began. Its caller does not count as a holder,
-//!   for `TwoHolders`, `NoQuorum` and `DeadlineNotCovered`, and its token may be out of order.
-//! - `NoQuorum`, `DeadlineNotCovered` and `Revived`, in the runs that violate an assumption on purpose.
-//! - `check_had_quorum`, for a renewed lease, whose concurrent renewal may backfill masters. `NoQuorum` still applies.
-//! - `check_expiry_is_final`, for a late `extend()` of a plain lock. If that succeeds, its caller is a new holder.
+//! - Limit (guarantees.md): a lock that an operator deleted (`Fault::Delete`) after its round began. Its caller does not
+//!   count as a holder, for `TwoHolders`, `NoQuorum` and `DeadlineNotCovered`, and its token may be out of order.
+//! - Limit (guarantees.md): `NoQuorum`, `DeadlineNotCovered` and `Revived`, in the runs that violate an assumption.
+//! - Limit (`Redlock.extend`): `check_expiry_is_final`, for a late `extend()` of a plain lock. If that succeeds, its
+//!   caller is a new holder.
 //!
 //! Nothing else is exempt. The only tolerance is [`CLOCK_READS_PER_TURN`], for `ValidityOverstated`.
 //!
@@ -186,7 +186,7 @@ impl World {
         let Some(holder) = self.safety.holders.iter().find(|holder| holder.op == op) else { return };
         let deadline = self.true_time(holder.client, self.history.leases[&op].expires_at());
         let is_covered = self.quorum_expiry(holder).is_some_and(|expiry| expiry >= deadline);
-        if !is_covered && self.is_valid(holder) {
+        if !is_covered {
             let what = format!("a lease outlasts its key on a quorum: {}", self.describe_lease(op));
             self.violation(Violation::DeadlineNotCovered, &[op], &what);
         }
@@ -247,11 +247,13 @@ impl World {
         }
     }
 
-    /// Checks that a quorum had a lock before it was extended. A `SET` that was still in flight counts too.
+    /// Checks that a quorum had a lock before it was extended.
+    ///
+    /// Checker limit: a `SET` that was still in flight counts too, because it may have preceded the extension.
     pub fn check_had_quorum(&mut self, extension: &ExtensionRecord) {
         let ExtensionRecord { op, held_at_start, .. } = *extension;
         let arrived = self.count_grants(op, &extension.lock_state.key) - extension.grants_at_start;
-        if held_at_start + arrived < self.quorum() && !self.is_renewed(op) {
+        if held_at_start + arrived < self.quorum() {
             self.violation(
                 Violation::Revived,
                 &[op],

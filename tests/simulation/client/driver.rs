@@ -325,7 +325,6 @@ impl World {
             }
             let replies = result.try_recv().unwrap().unwrap_or_default();
             let driver_delay = self.total_driver_delay(client) - driver_delay_before;
-            self.lease_record(op).is_released_late = driver_delay > 0;
             self.record_unlocked(op, &replies, driver_delay);
         }
     }
