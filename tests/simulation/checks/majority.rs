@@ -46,7 +46,9 @@ impl World {
         }
 
         let since = self.now().saturating_sub(ttl_ms * MS);
-        let masters = self.masters_without_rival_key(op, since);
+        // A master that only refused the acquisition itself must be backfilled.
+        let acquired_by = self.history.ops[op].wait.end + self.plan.time_to_deliver();
+        let masters = self.masters_without_rival_key(op, since.max(acquired_by));
         if self.was_majority_available(record.client, &masters, since, RECOVERY_TIME) {
             let what = format!("a majority was available, but op {op} lost its lease: {}", self.describe_lease(op));
             self.violation(Violation::LeaseLostDespiteMajority, &[op], &what);
@@ -147,13 +149,11 @@ impl World {
         moments.all(|at| masters.iter().filter(|&&master| is_available(master, at)).count() >= self.quorum())
     }
 
-    /// The masters on which no other key has kept the lock of `op` out since `since`. A refusal during the acquisition
-    /// itself does not count.
+    /// The masters on which no other key has kept the lock of `op` out since `since`.
     ///
     /// Limit (guarantees.md): a master does not count for a lock while it has another client's key.
     fn masters_without_rival_key(&self, op: usize, since: Nanos) -> Vec<usize> {
         let key = &self.history.leases[&op].lease.lock_state().key;
-        let since = since.max(self.history.ops[op].wait.end + self.plan.time_to_deliver());
         let is_free =
             |&master: &usize| self.facts_of(op, key, master).iter().all(|facts| facts.last_blocked_at < since);
         self.masters().filter(is_free).collect()
