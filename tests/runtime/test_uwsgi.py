@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from support.background import free_port
-from support.locks import nothing_left
+from support.locks import HANG_TIMEOUT, nothing_left
 from support.servers import wait_until
 
 pytestmark = [
@@ -124,14 +124,18 @@ def serving(source, servers, folder, *options):
     packages = os.pathsep.join([str(UWSGI_PACKAGES), *our_packages])
     environment = {"PATH": "/usr/bin", "PYTHONPATH": packages, "MASTERS": " ".join(each.url for each in servers)}
     words = ["uwsgi_python3", "--master", *options, f"--http-socket={address}", f"--logto={log}", f"--wsgi-file={app}"]
+    # The master installs its SIGINT handler only after forking the workers, which may already be serving by then.
+    words.append("--hook-master-start=print:handling signals")
     with subprocess.Popen(words, env=environment, start_new_session=True) as uwsgi:
         try:
-            wait_until(lambda: "spawned uWSGI worker" in log.read_text(), 30)
+            wait_until(lambda: "handling signals" in log.read_text(), 30)
             yield get
+            uwsgi.send_signal(signal.SIGINT)
+            uwsgi.wait(HANG_TIMEOUT)
         except BaseException:
-            os.killpg(uwsgi.pid, signal.SIGKILL)  # a worker may hang
+            os.killpg(uwsgi.pid, signal.SIGKILL)  # a hung process would keep renewing its locks during later tests
+            print(log.read_text())
             raise
-        uwsgi.send_signal(signal.SIGINT)
     assert not re.search("Traceback|panicked|Segmentation Fault|killed by signal", log.read_text()), log.read_text()
 
 
