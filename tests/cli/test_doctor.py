@@ -273,9 +273,13 @@ def test_unverified_certificate_is_error(masters, make_tls_proxy, authority, doc
 # -- problems that no server on this machine has: the checks get synthetic facts ---------------------------------------
 
 
-def judged(check, *masters, ttl=10_000):
+def run_check(check, *masters, ttl=10_000):
     options = argparse.Namespace(ttl=ttl, ignore=[each for each in checks.CHECKS if each != check])
-    return [(each.level, each.server) for each in checks.run_checks(masters, options) if each.level != "ok"]
+    return checks.run_checks(masters, options)
+
+
+def judged(check, *masters, **options):
+    return [(each.level, each.server) for each in run_check(check, *masters, **options) if each.level != "ok"]
 
 
 @pytest.mark.parametrize(
@@ -289,8 +293,7 @@ def judged(check, *masters, ttl=10_000):
     ],
 )
 def test_failed_test_lock_blames_acl_only_for_denial(reply, is_denial):
-    options = argparse.Namespace(ttl=10_000, ignore=[each for each in checks.CHECKS if each != "test-lock"])
-    (finding,) = checks.run_checks([Facts("a", test_lock_errors={"lock": reply})], options)
+    (finding,) = run_check("test-lock", Facts("a", test_lock_errors={"lock": reply}))
     assert finding.remedy
     assert ("ACL" in finding.remedy) == is_denial
 
