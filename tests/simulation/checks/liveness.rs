@@ -161,12 +161,19 @@ impl World {
         if self.plan.scenario == Scenario::SimultaneousCallers {
             self.check_races();
         }
-        // Limit (how-it-works.md): callers that lock different sets of names can keep splitting the votes.
-        let has_split_votes = self.plan.multi_resource > 0.0 && self.history.ops.iter().any(|op| op.saw_grant);
-        let has_progress = self.stats.acquisitions > 0 || has_split_votes || self.history.ops.is_empty();
-        if self.plan.scenario == Scenario::HighLatency && !has_progress {
-            let ops = self.ops_where(|_| true);
-            self.violation(Violation::NoProgressAtHighLatency, &ops, "no lock was acquired in the whole run");
+        if self.plan.scenario == Scenario::HighLatency && self.stats.acquisitions == 0 {
+            // Limit (how-it-works.md): callers that lock different sets of names can keep splitting the votes.
+            let ops = self.ops_where(|call| !self.competed_with_other_names(call));
+            if !ops.is_empty() {
+                self.violation(Violation::NoProgressAtHighLatency, &ops, "no lock was acquired in the whole run");
+            }
         }
+    }
+
+    /// Whether a concurrent call wanted one of the names of `call`, as part of a different set.
+    fn competed_with_other_names(&self, call: &Op) -> bool {
+        let is_concurrent = |other: &&Op| other.wait.start < call.wait.end && call.wait.start < other.wait.end;
+        let mut concurrent = self.history.ops.iter().filter(is_concurrent);
+        concurrent.any(|other| other.wanted != call.wanted && other.overlaps(&call.wanted))
     }
 }
