@@ -1,4 +1,4 @@
-//! Checks what `docs/guarantees.md` promises while a majority of the masters is available.
+//! Checks what the availability guarantee in `docs/guarantees.md`: leases survive and calls succeed with a majority.
 //!
 //! Whether a master is available follows from the injected faults alone, and never from what the engine knows or does.
 
@@ -21,7 +21,7 @@ pub const RECOVERY_TIME: Nanos = 10 * SECOND;
 const UNNOTICED: Nanos = FOREVER;
 /// A session is busy if a call starts there at least this often.
 const BUSY_INTERVAL: Nanos = 2 * SECOND;
-/// The shortest TTL for which the guide promises that a lease survives.
+/// The shortest TTL for which the guide guarantees that a lease survives.
 pub const MIN_SURVIVING_TTL_MS: u64 = 1000;
 
 /// A time during which a fault separated a client from a master.
@@ -36,7 +36,7 @@ impl World {
     pub fn check_lease_survives(&mut self, op: usize) {
         let record = &self.history.leases[&op];
         let ttl_ms = self.history.ops[op].ttl_ms;
-        // Limits (guarantees.md): the promise needs automatic renewal, a TTL of a second, and a key that nobody deletes.
+        // Limits (guarantees.md): a lease needs automatic renewal, a TTL of a second, and a key that nobody deletes.
         if !self.is_renewed(op) || ttl_ms < MIN_SURVIVING_TTL_MS || self.may_have_lost_key(op) {
             return;
         }
@@ -65,8 +65,9 @@ impl World {
         let was_refused = votes.contains(&Ok(Grant::Refused))
             || call.keys.last().is_some_and(|key| self.masters().any(|master| has_refused(key, master)));
         let is_contended = call.is_contended && (was_refused || has_timeout);
-        // Limits: no attempt waits for more than half the TTL (timeouts.md), and `DEL` is not tolerated (guarantees.md).
+        // Limit (timeouts.md): no attempt waits for more than half the TTL.
         let had_time = self.plan.ttl_covers_latency(call.ttl_ms);
+        // Limit (guarantees.md): `DEL` is not a tolerated fault.
         let was_deleted = call.keys.last().is_some_and(|key| self.was_deleted(&call.resources, key));
         if !is_contended && !call.is_cancelled && had_time && !was_deleted {
             let recovery_time = if call.attempts() > 1 || self.is_session_busy(op) { RECOVERY_TIME } else { UNNOTICED };
@@ -135,7 +136,7 @@ impl World {
     /// Whether enough of `masters` for a majority were available to `client` at every moment since `since`. They need
     /// not have been the same ones throughout.
     fn was_majority_available(&self, client: usize, masters: &[usize], since: Nanos, recovery_time: Nanos) -> bool {
-        // Limit (guarantees.md): an available master responds much faster than the timeouts, and the process keeps running.
+        // Limit (guarantees.md): a master must respond much faster than the timeouts, and the process must be running.
         if !self.plan.timeouts_cover_latency() || !self.are_drivers_prompt() {
             return false;
         }

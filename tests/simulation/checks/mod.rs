@@ -3,7 +3,7 @@
 //! Start with `safety.rs`. The simulator reports what happens to `history.rs` and `leases.rs`, which run the checks.
 //! A check may schedule another one, but never draws a random number or changes a client, a master or the network.
 //!
-//! A check tests what the guides promise, not what the engine happens to do. Each exemption is marked as one of:
+//! A check tests what the guides guarantee, not what the engine happens to do. Each exemption is marked as one of:
 //!
 //! - `Limit (page)`: that page of the guides states the limit.
 //! - `Checker limit`: the checker cannot tell whether the engine is at fault.
@@ -116,8 +116,8 @@ pub enum Violation {
 impl Violation {
     /// Whether this rule is checked in the runs that violate an assumption on purpose.
     ///
-    /// Limit (guarantees.md): nothing is promised there. These runs count how often they have two holders, and show
-    /// that fencing tokens and the reported validity are not affected.
+    /// Limit (guarantees.md): the guarantees don't apply there. These runs count how often they have two holders, and
+    /// show that fencing tokens and the reported validity are not affected.
     pub const fn is_checked_without_assumptions(self) -> bool {
         matches!(self, Self::TwoHolders | Self::TokenOrder | Self::TokenNotStored | Self::ValidityOverstated)
     }

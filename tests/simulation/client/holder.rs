@@ -118,7 +118,7 @@ impl World {
         let work_time = match self.plan.scenario {
             Scenario::MovingQuorum => self.plan.end.saturating_sub(self.now()),
             Scenario::RollingFaults if self.workers[worker].is_busy => MS,
-            // The first episode only opens the connections. Later leases end before the next one, or outlast two faults.
+            // The first episode only opens the connections. Later leases end in their episode, or outlast two faults.
             Scenario::RollingFaults if self.now() > EPISODE * 2 && self.random.random_bool(0.7) => EPISODE * 3 / 2,
             _ => log_uniform(&mut self.random, shortest_ms, 3 * self.plan.ttl_ms) * MS,
         };
