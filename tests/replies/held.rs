@@ -196,6 +196,22 @@ fn extension_backfills_master_that_completes_quorum() {
     }
 }
 
+/// A renewal and an explicit extension may both be waiting for the same hung master.
+#[test]
+fn extension_succeeds_if_concurrent_backfill_completes_quorum() {
+    let (mut dialog, lease) = lease_on_first_two_masters();
+    let results = [dialog.extend(&lease), dialog.extend(&lease)];
+    dialog.expect(1, &[("EVAL", "KEY"), ("EVAL", "KEY")]);
+    dialog.expect(2, &[("EVAL", "nil"), ("EVAL", "nil")]);
+    dialog.harness.pass(REPLY_TIMEOUT);
+
+    dialog.expect(2, &[("SET r", "OK"), ("SET r", "nil")]);
+    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "KEY"), ("EVAL", "KEY")]));
+    for mut result in results {
+        assert_eq!(result.try_recv().unwrap(), Ok(()));
+    }
+}
+
 #[test]
 fn failed_extension_backfills_nothing_that_could_hide_loss() {
     for (replies, reason) in [
