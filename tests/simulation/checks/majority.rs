@@ -70,7 +70,9 @@ impl World {
         // Limit (guarantees.md): `DEL` is not a tolerated fault.
         let was_deleted = call.keys.last().is_some_and(|key| self.was_deleted(&call.resources, key));
         if !is_contended && !call.is_cancelled && had_time && !was_deleted {
-            let recovery_time = if call.attempts() > 1 || self.is_session_busy(op) { RECOVERY_TIME } else { UNNOTICED };
+            // A refused attempt does not wait for a failed master, and so may not notice that it has recovered.
+            let has_retried = call.attempts() > 1 && !call.is_contended;
+            let recovery_time = if has_retried || self.is_session_busy(op) { RECOVERY_TIME } else { UNNOTICED };
             let failure = format!("its acquisition failed: {votes:?}");
             let masters: Vec<_> = self.masters().collect();
             self.check_call_lacked_majority(op, &masters, call.start.at, recovery_time, &failure);
