@@ -134,7 +134,7 @@ def serving(source, servers, folder, *options):
             uwsgi.wait(HANG_TIMEOUT)
         except BaseException:
             os.killpg(uwsgi.pid, signal.SIGKILL)  # a hung process would keep renewing its locks during later tests
-            print(log.read_text())
+            print(log.read_text())  # noqa: T201 - pytest shows this with the failure
             raise
     assert not re.search("Traceback|panicked|Segmentation Fault|killed by signal", log.read_text()), log.read_text()
 
