@@ -1,4 +1,4 @@
-//! Checks what the availability guarantee in `docs/guarantees.md`: leases survive and calls succeed with a majority.
+//! Checks the availability guarantee in `docs/guarantees.md`: leases survive and calls succeed with a majority.
 //!
 //! Whether a master is available follows from the injected faults alone, and never from what the engine knows or does.
 
@@ -15,7 +15,7 @@ use crate::simulation::world::World;
 /// How long after the end of a fault a master is available again, according to the guide. The guide adds any
 /// timeouts that the caller has set, but those of the simulation are short enough to do without.
 pub const RECOVERY_TIME: Nanos = 10 * SECOND;
-/// The recovery time for a single attempt over connections that may have been idle.
+/// The recovery time for a single attempt or a contended call, over connections that may have been idle.
 ///
 /// Limit (guarantees.md): a failure or a recovery can go unnoticed until a call needs that master.
 const UNNOTICED: Nanos = FOREVER;
@@ -70,7 +70,8 @@ impl World {
         // Limit (guarantees.md): `DEL` is not a tolerated fault.
         let was_deleted = call.keys.last().is_some_and(|key| self.was_deleted(&call.resources, key));
         if !is_contended && !call.is_cancelled && had_time && !was_deleted {
-            // A refused attempt does not wait for a failed master, and so may not notice that it has recovered.
+            // Limit (guarantees.md): a refused attempt does not wait for a failed master, so a recovery can go
+            // unnoticed.
             let has_retried = call.attempts() > 1 && !call.is_contended;
             let recovery_time = if has_retried || self.is_session_busy(op) { RECOVERY_TIME } else { UNNOTICED };
             let failure = format!("its acquisition failed: {votes:?}");
