@@ -1,5 +1,5 @@
-//! Queries for a server's identity, uptime and persistence settings, sent when a connection is opened. The restart
-//! guard rechecks the identity with every acquisition.
+//! Queries for a server's identity and uptime, sent when a connection is opened. The restart guard rechecks the
+//! identity with every acquisition.
 
 use std::collections::HashMap;
 use std::future::{poll_fn, ready};
@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::future::{join, join3};
+use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use redis::{Value, cmd};
 
@@ -116,7 +116,7 @@ fn parse_identity(info: &Info) -> Option<ServerIdentity> {
         .get("uptime_in_seconds")
         .and_then(|seconds| seconds.parse().ok())
         .map_or(Duration::MAX, |seconds: u64| Duration::from_secs(seconds.saturating_sub(1)));
-    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, is_durable: false, promotion: None })
+    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, promotion: None })
 }
 
 fn is_cluster(info: &Info) -> bool {
@@ -131,25 +131,15 @@ async fn identify_in_full(
     health: &Health,
     handle: &Handle,
 ) -> Result<(), Error> {
-    let config = cmd("CONFIG").arg("GET").arg("appendfsync").take();
-    let (info, persistence, fsync) =
-        join3(info, query_info(connection, "persistence"), connection.call(&config, None)).await;
-
-    let info = info?;
+    let info = info.await?;
     if is_cluster(&info) {
         return Err(Error::Denied(GUARD_ON_CLUSTER.into()));
     }
     let server = parse_identity(&info)
         .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
 
-    let has_aof = persistence?.get("aof_enabled").is_some_and(|enabled| enabled == "1");
-    // If `CONFIG GET` is denied, assume that the server does not persist every write.
-    let fsync = fsync.ok().and_then(|reply| redis::from_redis_value::<HashMap<String, String>>(reply).ok());
-    let syncs_every_write = fsync.is_some_and(|config| config.get("appendfsync").is_some_and(|when| when == "always"));
-    let is_durable = has_aof && syncs_every_write;
-
     let promotion = query_promotion(connection, &info).await;
-    health.record_identity(Some(&ServerIdentity { is_durable, promotion, ..server }), handle.now());
+    health.record_identity(Some(&ServerIdentity { promotion, ..server }), handle.now());
     *lock(connection.server_ids()) = parse_ids(&info);
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! Quarantine for masters that may have lost data, and could therefore grant a lock that is still held.
 //!
 //! Source: "Performance, crash recovery and fsync" in the Redis documentation. After a restart, a master must abstain
-//! from voting for longer than the longest TTL in use.
+//! from voting for longer than the longest TTL in use. That includes a server with `appendfsync always`, which may have
+//! come back without its volume.
 //!
 //! The restart guard rejects clusters, because the guard inspects only the server that grants a lock. In a cluster, the
 //! node that lost a lock can hand the slot to another node and leave, after which no node shows any sign of the loss.
@@ -82,8 +83,6 @@ pub struct ServerIdentity {
     pub run_id: String,
     /// A lower bound on the server's uptime.
     pub uptime: Duration,
-    /// Whether every lock is written to disk before being granted: AOF with `appendfsync always`.
-    pub is_durable: bool,
     /// The server's promotion to master, if the server is a former replica.
     pub promotion: Option<Promotion>,
 }
@@ -188,9 +187,6 @@ impl MasterHistory {
                 return Some(self.start_quarantine(QuarantineReason::Replaced, Duration::ZERO, now));
             }
         }
-        if server.is_durable {
-            return None;
-        }
         Some(self.start_quarantine(QuarantineReason::Restarted, server.uptime, now))
     }
 }
@@ -203,8 +199,8 @@ mod tests {
         Instant::from_zero(Duration::from_secs(seconds))
     }
 
-    fn server(run_id: &str, uptime: u64, is_durable: bool) -> ServerIdentity {
-        ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), is_durable, promotion: None }
+    fn server(run_id: &str, uptime: u64) -> ServerIdentity {
+        ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), promotion: None }
     }
 
     fn guards(ttl_ms: u64) -> Guards {
@@ -213,21 +209,21 @@ mod tests {
 
     #[test]
     fn long_running_master_is_not_quarantined() {
-        let quarantine = MasterHistory::default().check_server(&server("a", 500, false), at(1000)).unwrap();
+        let quarantine = MasterHistory::default().check_server(&server("a", 500), at(1000)).unwrap();
         assert!(!quarantine.is_active(&guards(10_000), at(1000)));
     }
 
     #[test]
     fn server_uptime_may_exceed_client_uptime() {
-        let quarantine = MasterHistory::default().check_server(&server("a", 500, false), at(5)).unwrap();
+        let quarantine = MasterHistory::default().check_server(&server("a", 500), at(5)).unwrap();
         assert!(!quarantine.is_active(&guards(60_000), at(5)));
     }
 
     #[test]
     fn restart_quarantines_for_longest_ttl() {
         let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500, false), at(1000));
-        let quarantine = history.check_server(&server("b", 2, false), at(1010)).unwrap();
+        history.check_server(&server("a", 500), at(1000));
+        let quarantine = history.check_server(&server("b", 2), at(1010)).unwrap();
         assert_eq!(quarantine.reason, QuarantineReason::Restarted);
         assert!(quarantine.is_active(&guards(10_000), at(1010)));
         assert!(quarantine.is_active(&guards(10_000), at(1018)), "quarantined for 10 s plus drift from 1008");
@@ -238,8 +234,8 @@ mod tests {
     #[test]
     fn quarantine_of_most_recent_event_applies() {
         let mut history = MasterHistory::default();
-        history.check_server(&server("a", 0, false), at(1000));
-        history.check_server(&server("b", 5, false), at(2000));
+        history.check_server(&server("a", 0), at(1000));
+        history.check_server(&server("b", 5), at(2000));
         assert!(history.quarantine(&guards(10_000), at(2005)).is_some(), "the second restart was at 1995");
         history.start_quarantine(QuarantineReason::Replaced, Duration::from_secs(100), at(2001));
         assert!(history.quarantine(&guards(10_000), at(2005)).is_some(), "an older event must not end the quarantine");
@@ -249,24 +245,17 @@ mod tests {
     fn longer_ttl_extends_quarantine() {
         let guards = guards(1000);
         let mut history = MasterHistory::default();
-        let quarantine = history.check_server(&server("a", 2, false), at(1000)).unwrap();
+        let quarantine = history.check_server(&server("a", 2), at(1000)).unwrap();
         assert!(!quarantine.is_active(&guards, at(1000)));
         guards.record_ttl(60_000);
         assert!(quarantine.is_active(&guards, at(1058)));
     }
 
     #[test]
-    fn durable_restart_is_not_quarantined() {
+    fn replacement_is_quarantined() {
         let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500, true), at(1000));
-        assert_eq!(history.check_server(&server("b", 2, true), at(1010)), None);
-    }
-
-    #[test]
-    fn durable_replacement_is_quarantined() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500, true), at(1000));
-        let quarantine = history.check_server(&server("b", 900, true), at(1010)).unwrap();
+        history.check_server(&server("a", 500), at(1000));
+        let quarantine = history.check_server(&server("b", 900), at(1010)).unwrap();
         assert_eq!(quarantine.reason, QuarantineReason::Replaced);
         assert!(quarantine.is_active(&guards(10_000), at(1020)));
     }
@@ -274,7 +263,7 @@ mod tests {
     #[test]
     fn unchanged_server_is_not_quarantined() {
         let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500, false), at(1000));
-        assert_eq!(history.check_server(&server("a", 510, false), at(1010)), None);
+        history.check_server(&server("a", 500), at(1000));
+        assert_eq!(history.check_server(&server("a", 510), at(1010)), None);
     }
 }

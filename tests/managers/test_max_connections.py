@@ -58,10 +58,10 @@ def in_threads(count, work):
         list(pool.map(work, range(count)))
 
 
-def lock_often(dlm, prefix="r"):
+def lock_often(dlm, prefix="r", ttl=TTL):
     def work(number):
         for _ in range(5):
-            dlm.unlock(dlm.lock(f"{prefix}{number}", TTL))
+            dlm.unlock(dlm.lock(f"{prefix}{number}", ttl))
 
     in_threads(16, work)
 
@@ -108,10 +108,12 @@ def test_limit_covers_threads_loops_waiters_and_renewals(proxy, limit):
 
 @pytest.mark.slow
 def test_limit_is_shared_across_guard_settings(spawn, make_proxy):
-    proxy = make_proxy(spawn("--appendfsync", "always", aof=True))  # so the guard lets it vote immediately
+    server = spawn()
+    wait_until(lambda: server.info("uptime_in_seconds") >= 4)  # so that the guard lets it vote on a lock of two seconds
+    proxy = make_proxy(server)
     managers = [Redlock([f"{proxy.url}?max_connections=4"], 1, restart_guard=guard) for guard in (False, True)]
     with at_most(4, proxy):
-        in_threads(2, lambda number: [lock_often(managers[number], f"m{number}") for _ in range(3)])
+        in_threads(2, lambda number: [lock_often(managers[number], f"m{number}", ttl=2000) for _ in range(3)])
 
 
 @needs_option("credential_provider")

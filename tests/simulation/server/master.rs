@@ -276,8 +276,6 @@ impl Master {
             [b"HELLO", ref rest @ ..] => (self.hello(rest, protocol), CommandEffect::Other),
             [b"INFO", b"server"] => (protocol.text(&self.info_server()), CommandEffect::Other),
             [b"INFO", b"replication"] => (protocol.text("# Replication\r\nrole:master\r\n"), CommandEffect::Other),
-            [b"INFO", b"persistence"] => (protocol.text("# Persistence\r\naof_enabled:0\r\n"), CommandEffect::Other),
-            [b"CONFIG", b"GET", b"appendfsync"] => (protocol.map(&[("appendfsync", "everysec")]), CommandEffect::Other),
             [b"SELECT" | b"CLIENT", ..] => (b"+OK\r\n".to_vec(), CommandEffect::Other),
             [b"SET", resource, key, b"NX", b"PX", ttl_ms] => self.set(resource, key, number(ttl_ms), *protocol),
             [b"PING"] => (b"+PONG\r\n".to_vec(), CommandEffect::Other),
