@@ -29,6 +29,7 @@ jobs:
             3.10
             3.13
       - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0 # or the packet loss tests are skipped
       - run: .ci/run
 
   user:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from collections.abc import Sequence
     from types import TracebackType
 
     from typing_extensions import Self
@@ -34,11 +35,14 @@ class Program:
         *arguments: ``sys.argv[1:]``.
         timeout: seconds until the program is killed.
         prelude: the code before ``source``.
+        wrapper: a command that executes the interpreter, such as ``nsenter`` with its options.
     """
 
-    def __init__(self, source: str, *arguments: str, timeout: float = 60.0, prelude: str = PRELUDE) -> None:
+    def __init__(
+        self, source: str, *arguments: str, timeout: float = 60.0, prelude: str = PRELUDE, wrapper: Sequence[str] = ()
+    ) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, "-u", "-c", prelude + textwrap.dedent(source), *arguments],
+            [*wrapper, sys.executable, "-u", "-c", prelude + textwrap.dedent(source), *arguments],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
