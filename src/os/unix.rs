@@ -117,6 +117,16 @@ pub fn connect_unix(path: &Path) -> io::Result<OwnedFd> {
     Ok(UnixStream::connect(path)?.into())
 }
 
+/// Makes the kernel give up on a TCP socket's lost data instead of retransmitting it, even after the socket is closed.
+///
+/// Only has an effect on Linux. Source: `TCP_USER_TIMEOUT` in tcp(7).
+pub fn stop_retransmitting(socket: &impl AsFd) {
+    #[cfg(target_os = "linux")]
+    let _ = rustix::net::sockopt::set_tcp_user_timeout(socket, 1); // in ms; fails on a Unix domain socket
+    #[cfg(not(target_os = "linux"))]
+    let _ = socket;
+}
+
 /// Returns a file's inode number, which changes when the file is replaced.
 #[must_use]
 pub fn inode(metadata: &Metadata) -> u64 {

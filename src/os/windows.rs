@@ -89,6 +89,9 @@ pub fn connect_unix(_: &Path) -> io::Result<OwnedFd> {
     Err(io::Error::new(io::ErrorKind::Unsupported, "Unix sockets are not supported on Windows; use a host and port"))
 }
 
+/// Does nothing, because `TCP_USER_TIMEOUT` is specific to Linux.
+pub const fn stop_retransmitting(_: &impl AsFd) {}
+
 /// Returns 0, because the standard library does not expose inode numbers on Windows.
 #[must_use]
 pub const fn inode(_: &Metadata) -> u64 {
