@@ -96,3 +96,19 @@ def test_withdrawal_arrives_after_exit_if_only_replies_are_lost(network):
             assert network.server.info("cmdstat_set")["calls"] == 2
         network.wait_for_retransmissions()
         nothing_left([network.server])
+
+
+def test_first_call_after_long_outage_succeeds(network):
+    """Linux retransmits a SYN after 7 s, and then not before 11 s."""
+    source = """
+        dlm = Redlock(sys.argv[1:], 1)
+        while hear():
+            say(bool(dlm.lock("r", 1000)))
+    """
+    with network.program(source) as program:
+        with network.dropping_packets_to(SERVER, CLIENT):
+            program.say("lock")
+            assert program.hear() == "False"
+            time.sleep(7.5)
+        program.say("lock")
+        assert program.hear() == "True"
