@@ -216,6 +216,7 @@ pub fn host_waker() -> Option<HostWaker> {
 pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, after_wait: impl FnOnce()) -> Result<bool, Errno> {
     let mut fds: Vec<PollFd<'_>> =
         sources.iter().map(|source| PollFd::new(source.socket(), interest(source))).collect();
+    #[allow(clippy::useless_conversion, reason = "types differ by system")]
     let timeout =
         Timespec { tv_sec: timeout.as_secs().cast_signed(), tv_nsec: timeout.subsec_nanos().cast_signed().into() };
     let result = sync::poll(&mut fds, Some(&timeout));
