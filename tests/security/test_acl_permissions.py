@@ -105,7 +105,7 @@ def test_documented_permissions_match_doctor():
     (table,) = re.findall(r"^\| Feature .*?\n\n", page, re.MULTILINE | re.DOTALL)
     assert dict(re.findall(r"^\| (.*) \| `(.*)` \|$", table, re.MULTILINE)) == ACL_PERMISSIONS
     (rule,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", page)
-    assert set(rule.split()) == ALL | {"+info"}
+    assert set(rule.split()) == ALL | {"+info", "+config|get"}
 
 
 @pytest.mark.all_server_kinds
