@@ -95,8 +95,13 @@ impl World {
         if !self.is_everyone_prompt(call) || !all_share_queues || !self.plan.always_notifies() {
             return;
         }
+        // Checker limit: a nested reader polls. A real one never has to wait, because it already holds a read lock.
+        let is_in_queue = |other: &&Op| other.wanted == call.wanted && other.role != Some(Role::NestedReader);
+        if !is_in_queue(&call) {
+            return;
+        }
         let mut wanted_since = call.wait.start;
-        for earlier in self.history.ops[..op].iter().rev().filter(|other| other.wanted == call.wanted) {
+        for earlier in self.history.ops[..op].iter().rev().filter(is_in_queue) {
             if earlier.wait.end >= wanted_since {
                 wanted_since = earlier.wait.start;
             }
