@@ -71,8 +71,9 @@ impl World {
         let was_deleted = call.keys.last().is_some_and(|key| self.was_deleted(&call.resources, key));
         if !is_contended && !call.is_cancelled && had_time && !was_deleted {
             // Limit (guarantees.md): a refused attempt does not wait for a failed master, so a recovery can go
-            // unnoticed.
-            let has_retried = call.attempts() > 1 && !call.is_contended;
+            // unnoticed. The same is true of a last attempt that the timeout cuts short.
+            let full_attempts = call.attempts().saturating_sub(has_timeout.into());
+            let has_retried = full_attempts > 1 && !call.is_contended;
             let recovery_time = if has_retried || self.is_session_busy(op) { RECOVERY_TIME } else { UNNOTICED };
             let failure = format!("its acquisition failed: {votes:?}");
             let masters: Vec<_> = self.masters().collect();
