@@ -54,7 +54,11 @@ impl World {
         let call = &self.history.ops[op];
         // Limit (guarantees.md): a hung master can delay a call. A lease waits for a renewal in progress, and for the
         // master that decides whether it was lost. Any release waits for the connections that it needs.
-        let is_split = replies.contains(&Ok(Release::Absent)) && replies.contains(&Ok(Release::Released));
+        // Checker limit: if the key expires between a lease's read and its release, only the read shows the split.
+        let expires_at = self.true_time(call.client, self.history.leases[&op].expires_at());
+        let is_expiring = (call.start.at..call.start.at + self.plan.time_to_attempt()).contains(&expires_at);
+        let was_found = replies.contains(&Ok(Release::Released)) || is_expiring;
+        let is_split = replies.contains(&Ok(Release::Absent)) && was_found;
         let may_await_verdict = is_split && self.was_released_earlier(op);
         let may_await_renewal = self.is_renewed(op);
         // Checker limit: these delays, like the call's `backlog`, look the same as a wait for the minority.
