@@ -195,10 +195,12 @@ def _add_owner(parser: argparse.ArgumentParser) -> None:
 RUN = """
 Run a command while holding a lock. The lock is renewed while COMMAND runs and released when it exits.
 
-Signals are forwarded to COMMAND. If the lock is lost, because Redis is unreachable or another client
-acquired the lock, COMMAND and its child processes receive SIGTERM shortly before the lock expires,
-then SIGKILL after --kill-after. The same happens when --max-hold elapses, or if `redlock run` itself
-is killed. Background processes that outlive COMMAND keep running without the lock.
+Signals are forwarded to COMMAND's process group. If the lock is lost or about to expire, for example
+because Redis is unreachable, that group receives SIGTERM, then SIGKILL after --kill-after. The same
+happens when --max-hold elapses, or if `redlock run` itself is killed.
+
+Processes that outlive COMMAND or leave its process group keep running without the lock. In a script,
+start the job with `exec`, and use `timeout --foreground` instead of `timeout`.
 
 environment of COMMAND:
     REDLOCK_NAME     lock name, without the prefix
