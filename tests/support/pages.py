@@ -35,8 +35,6 @@ _PARTS = re.compile(
       | ^[ ]*<!--[ ](?P<word>raises|not[ ]run):[ ](?P<detail>.*?)[ ]-->$""",
     re.MULTILINE | re.DOTALL | re.VERBOSE,
 )
-_ROOT = Path(__file__).parents[2]
-_INCLUDE = re.compile(r'--8<-- "(.*)"')  # the syntax of pymdownx.snippets
 _FENCE = re.compile(r"^ *```(?:python|sh|crontab)\b", re.MULTILINE)
 _MASTER = re.compile(r"\b(?:([a-e]):6379|localhost:(6379|6380|6381))\b")
 
@@ -86,7 +84,7 @@ def _parse(page: str, text: str) -> Iterator[Block]:
             continue
         group = "unseen" if part["hidden"] else "code"
         line = text.count("\n", 0, part.start(group)) + 1
-        code = _INCLUDE.sub(lambda found: (_ROOT / found[1]).read_text(), textwrap.dedent(part[group]))
+        code = textwrap.dedent(part[group])
         if part["hidden"]:
             yield Block(page, line, part["hidden"], code, hidden=True)
         else:

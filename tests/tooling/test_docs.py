@@ -76,6 +76,14 @@ def test_blocks_share_state_and_use_named_servers(masters, tmp_path):
     assert [server.get("r") is None for server in servers] == [True, False]
 
 
+@pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda path: path.name)
+def test_recipe_shows_copy_of_example(example):
+    """An include directive would show no code in a checkout or on GitHub."""
+    pattern = rf'^```python title="examples/{re.escape(example.name)}"\n(.*?)^```$'
+    pages = "".join(page.read_text() for page in PAGES.values())
+    assert re.findall(pattern, pages, re.MULTILINE | re.DOTALL) == [example.read_text()]
+
+
 def test_readme_has_no_hidden_code():
     """A reader can paste its examples and run them."""
     assert not [block for block in BLOCKS["README.md"] if block.hidden]
