@@ -22,8 +22,7 @@ pip uninstall redlock-py
 pip install redlock-rs
 ```
 
-You need Python 3.10 or later. See [Supported platforms](docs/platforms.md) for what has been tested where. The `make`
-commands on this page require a checkout of the [repository]({REPOSITORY}).
+You need Python 3.10 or later. The `make` commands on this page require a checkout of the [repository]({REPOSITORY}).
 
 """
 URLS = f"""
@@ -42,8 +41,8 @@ def absolute(link: re.Match[str]) -> str:
 
 
 readme, project = Path("README.md"), Path("pyproject.toml")
-page, sections = re.subn(r"(?ms)^## Install\n.*?(?=^## )", INSTALL, readme.read_text(encoding="utf-8"))
+page, sections = re.subn(r"(?ms)^## Install\n.*?^Building requires .*?\n\n", INSTALL, readme.read_text(encoding="utf-8"))
 if sections != 1:
-    sys.exit('README.md must have exactly one "Install" section.')
+    sys.exit('README.md must have exactly one "Install" section, with a paragraph that starts "Building requires".')
 readme.write_text(LINK.sub(absolute, page), encoding="utf-8")
 project.write_text(project.read_text(encoding="utf-8") + URLS, encoding="utf-8")

@@ -112,6 +112,8 @@ def test_pypi_readme_has_pip_install_and_absolute_links(tmp_path):
     github = {"GITHUB_SERVER_URL": "https://example.org", "GITHUB_REPOSITORY": "a/b", "GITHUB_SHA": "c"}
     subprocess.run([sys.executable, ROOT / ".ci" / "pypi_readme.py"], cwd=tmp_path, env=github, check=True)
     assert re.findall(r"pip install .*|not on PyPI", readme.read_text()) == ["pip install redlock-rs"]
+    assert "The library is in beta" in readme.read_text()
+    assert "Only Linux is tested natively" in readme.read_text()
     assert project.read_text().startswith('[project]\n\n[project.urls]\nSource = "https://example.org/a/b"\n')
     assert [link for link in links(readme) if not link.startswith(("https://", "#"))] == []
     assert set(links(readme)) >= {
