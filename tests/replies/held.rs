@@ -1,9 +1,12 @@
 //! A held lock is never released or given up while its quorum moves from some masters to others.
 
+use redlock::clock::Instant;
+use redlock::engine::renew::run_renewals;
 use redlock::engine::shared_lease::SharedLease;
 use redlock::lease::{Lease, Reason, Ttl};
+use redlock::lock_state::LockEvent;
 use redlock::quorum::Ownership;
-use redlock::timing::{BACKFILL_CHECK_DELAY, REPLY_TIMEOUT};
+use redlock::timing::{BACKFILL_CHECK_DELAY, DRAIN_INTERVAL, REPLY_TIMEOUT};
 
 use super::dialogs::Dialog;
 use super::safety::Attempts;
@@ -32,6 +35,15 @@ impl Dialog {
         let result = self.harness.session.start(|masters| async move { lease.extend(&masters, EXTENSION_TTL).await });
         self.harness.turn();
         result
+    }
+
+    /// Starts renewing `lease`, and advances the clock to when the first renewal is sent.
+    fn renew(&mut self, lease: &Arc<SharedLease>) {
+        lease.start_renewal(self.harness.world.now(), None);
+        let lease = Arc::clone(lease);
+        self.harness.session.spawn(|masters| async move { run_renewals(&masters, &lease).await });
+        self.harness.world.advance_to(Instant::from_zero(Duration::from_millis(TTL_MS / 3 + 1)));
+        self.harness.turn();
     }
 
     /// Returns the names of all commands on the nth connection, apart from the handshake.
@@ -97,13 +109,42 @@ fn reruns_are_limited_and_blame_no_healthy_master() {
     assert!(matches!(votes[..], [Ok(Grant::Granted), Ok(Grant::Granted), Err(_)]), "{votes:?}");
 }
 
+// ---- Suspect masters ----
+
+/// Without a repair, a master that recovers would lack the lock until the next renewal, a third of the TTL later.
+#[test]
+fn renewal_repairs_suspect_master() {
+    let mut dialog = Dialog::new(3);
+    (0..3).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    let lease = dialog.lease();
+    dialog.harness.world.pass(Duration::from_millis(TTL_MS / 3).saturating_sub(REPLY_TIMEOUT));
+
+    // Master 2 hangs. Another call finds that out just before the renewal, which does not wait for that master.
+    dialog.harness.holds_handshake[2] = true;
+    let checked = Arc::clone(&lease);
+    dialog.harness.session.spawn(|masters| async move { _ = checked.check(&masters).await });
+    dialog.harness.turn();
+    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    dialog.harness.pass(REPLY_TIMEOUT);
+    dialog.renew(&lease);
+    (0..2).for_each(|master| dialog.expect(master, &[("EVAL", "KEY")]));
+    dialog.harness.pass(REPLY_TIMEOUT);
+
+    // The renewal's own command has timed out by the time that master 2 recovers, without the key.
+    dialog.harness.holds_handshake[2] = false;
+    dialog.harness.pass(DRAIN_INTERVAL);
+    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    dialog.expect(2, &[("EVAL", "nil"), ("SET r", "OK")]);
+}
+
 // ---- Late replies ----
 
 /// Masters 0 to 2 grant the lock, and master 3 is backfilled. Master 4 lacks the lock when it is read, but may get it
-/// afterward. By the deadline, another process may therefore have extended the lock on masters 2 to 4.
+/// afterward. By the deadline, another process may therefore have extended the lock on masters 2 to 4. So may this
+/// process, whose new deadline does not make the old replies count.
 #[test]
 fn repair_releases_only_if_replies_arrive_before_deadline() {
-    for is_late in [false, true] {
+    for (is_late, is_extended_here) in [(false, false), (true, false), (true, true)] {
         let mut dialog = Dialog::new(5);
         (3..5).for_each(|master| dialog.expect(master, &[("SET r", "nil")]));
         (0..3).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
@@ -116,6 +157,9 @@ fn repair_releases_only_if_replies_arrive_before_deadline() {
         dialog.expect(4, &[("GET r", "nil")]);
         dialog.expect(3, &[("GET r", "KEY")]);
         dialog.expect(2, &[("GET r", "KEY"), ("GET r", "KEY")]);
+        if is_extended_here {
+            held.lock_state.apply(LockEvent::Extended(held.expires_at.after(Duration::from_millis(TTL_MS))));
+        }
         if is_late {
             dialog.harness.world.advance_to(held.expires_at);
         }
@@ -125,7 +169,7 @@ fn repair_releases_only_if_replies_arrive_before_deadline() {
         dialog.harness.turn();
 
         let is_released = dialog.commands_on(3).contains(&"EVAL".to_owned());
-        assert_eq!(is_released, !is_late);
+        assert_eq!(is_released, !is_late, "extended by this process: {is_extended_here}");
     }
 }
 
@@ -194,6 +238,24 @@ fn extension_backfills_master_that_completes_quorum() {
         dialog.expect(1, &[("EVAL", "KEY")]);
         assert_eq!(result.try_recv().unwrap(), Ok(()));
     }
+}
+
+#[test]
+fn renewal_backfills_as_many_masters_as_quorum_needs() {
+    let mut dialog = Dialog::without_repairs(5);
+    (3..5).for_each(|master| dialog.expect(master, &[("SET r", "nil")]));
+    (0..3).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    let lease = dialog.lease();
+    let first_deadline = lease.with(|state| state.expires_at());
+
+    dialog.renew(&lease);
+    dialog.expect(2, &[("EVAL", "KEY")]);
+    (3..5).for_each(|master| dialog.expect(master, &[("EVAL", "nil")]));
+    (0..2).for_each(|master| dialog.expect(master, &[("EVAL", "-LOADING Redis is loading the dataset in memory")]));
+
+    (3..5).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    (2..5).for_each(|master| dialog.expect(master, &[("EVAL", "KEY")]));
+    assert!(lease.with(|state| state.expires_at()) > first_deadline);
 }
 
 /// A renewal and an explicit extension may both be waiting for the same hung master.

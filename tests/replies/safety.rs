@@ -521,6 +521,15 @@ fn second_token_needs_majority_of_acceptances() {
 }
 
 #[test]
+fn second_round_does_not_wait_for_hung_minority() {
+    let mut dialog = Dialog::with(3, |request| request.fencing = true);
+    for reply in [TOKEN_TOO_LOW, ACCEPTED] {
+        (0..2).for_each(|master| dialog.expect(master, &[("EVAL", reply)]));
+    }
+    assert!(dialog.result.try_recv().unwrap().is_ok());
+}
+
+#[test]
 fn second_token_must_be_accepted_for_every_name() {
     assert_eq!(token_after_second_round(&["r", "s"], &[&[ACCEPTED, ACCEPTED]]), Some(901));
     assert_eq!(token_after_second_round(&["r", "s"], &[&[ACCEPTED, TOKEN_TOO_LOW]]), None);
