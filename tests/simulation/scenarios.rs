@@ -18,8 +18,8 @@ const CYCLE: u64 = 20;
 /// How often the callers of [`Scenario::SimultaneousCallers`] start. The previous lock has long expired by then.
 pub const CRON_INTERVAL: Nanos = 5 * SECOND;
 
-/// How often the callers of [`Scenario::RollingFaults`] start. Each such episode has one fault, and the recovery time.
-pub const EPISODE: Nanos = 16 * SECOND;
+/// The longest TTL in most runs of [`Scenario::RollingFaults`], in milliseconds.
+const SHORT_TTL_MS: u64 = 4000;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumIter)]
 pub enum Scenario {
@@ -322,6 +322,12 @@ impl Plan {
         self.end = at;
     }
 
+    /// How often the callers of [`Scenario::RollingFaults`] start. Each such episode has one fault, and the recovery time.
+    /// With a long TTL, the fault can last for 75 s or more, which outlasts both the TTL and the longest backoff.
+    pub const fn episode(&self) -> Nanos {
+        if self.ttl_ms > SHORT_TTL_MS { 135 * SECOND } else { 16 * SECOND }
+    }
+
     fn draw_rolling_faults(&mut self, random: &mut StdRng) {
         const EPISODES: u64 = 5;
         self.use_fast_network(random);
@@ -332,21 +338,26 @@ impl Plan {
         self.draw_delays(random);
         self.set_delays(|| random.random_range(MS / 10..=2 * MS));
         self.socket_timeout = one_of(random, &[200 * MS, as_nanos(REPLY_TIMEOUT), as_nanos(REPLY_TIMEOUT), 5 * SECOND]);
-        self.ttl_ms = log_uniform(random, MIN_SURVIVING_TTL_MS, 4000);
+        self.ttl_ms = if random.random_bool(0.25) {
+            log_uniform(random, SHORT_TTL_MS, 60_000)
+        } else {
+            log_uniform(random, MIN_SURVIVING_TTL_MS, SHORT_TTL_MS)
+        };
         self.attempts = random.random_range(1..=3);
         self.timeout = self.timeout.map(|_| SECOND);
         self.renews = 1.0;
         self.cancels = 0.0;
         self.monitored /= 5.0;
         self.operations = usize::MAX;
-        self.end = EPISODES * EPISODE;
+        let episode = self.episode();
+        self.end = EPISODES * episode;
 
-        for episode in 2..=EPISODES {
+        for number in 2..=EPISODES {
             // The fault precedes the acquisitions, or follows them before the first renewal.
             let offset = random.random_range(0..self.ttl_ms * MS / 3);
-            let at = if random.random_bool(0.5) { episode * EPISODE - offset } else { episode * EPISODE + offset };
+            let at = if random.random_bool(0.5) { number * episode - offset } else { number * episode + offset };
             // A restarted master needs another eighth of the duration to load its data.
-            let longest = (EPISODE - RECOVERY_TIME - 2 * self.ttl_ms * MS / 3) * 8 / 9;
+            let longest = (episode - RECOVERY_TIME - 2 * self.ttl_ms * MS / 3) * 8 / 9;
             let duration = random.random_range(600 * MS..longest);
             let mut masters: Vec<_> = (0..self.masters.len()).collect();
             masters.shuffle(random);

@@ -19,7 +19,7 @@ use crate::simulation::client::driver::drift_ms;
 use crate::simulation::client::worker::Activity;
 use crate::simulation::faults::ViolatedAssumption;
 use crate::simulation::plan::{Sharing, chance, log_uniform};
-use crate::simulation::scenarios::{EPISODE, Scenario};
+use crate::simulation::scenarios::Scenario;
 use crate::simulation::time::{MS, Nanos};
 use crate::simulation::world::{Event, World};
 
@@ -115,11 +115,12 @@ impl World {
     fn begin_renewed_work(&mut self, worker: usize, op: usize) -> Nanos {
         let must_extend = self.plan.scenario == Scenario::BlockedEventLoop;
         let shortest_ms = if must_extend { 2 * self.plan.ttl_ms } else { 1 };
+        let episode = self.plan.episode();
         let work_time = match self.plan.scenario {
             Scenario::MovingQuorum => self.plan.end.saturating_sub(self.now()),
             Scenario::RollingFaults if self.workers[worker].is_busy => MS,
             // The first episode only opens the connections. Later leases end in their episode, or outlast two faults.
-            Scenario::RollingFaults if self.now() > EPISODE * 2 && self.random.random_bool(0.7) => EPISODE * 3 / 2,
+            Scenario::RollingFaults if self.now() > episode * 2 && self.random.random_bool(0.7) => episode * 3 / 2,
             _ => log_uniform(&mut self.random, shortest_ms, 3 * self.plan.ttl_ms) * MS,
         };
 

@@ -20,7 +20,7 @@ use crate::simulation::checks::history::Op;
 use crate::simulation::client::driver::drift_ms;
 use crate::simulation::client::holder::{Hold, by_value};
 use crate::simulation::plan::{Sharing, chance, log_uniform, resource_names};
-use crate::simulation::scenarios::{CRON_INTERVAL, EPISODE, Scenario};
+use crate::simulation::scenarios::{CRON_INTERVAL, Scenario};
 use crate::simulation::time::{MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
 
@@ -30,7 +30,7 @@ pub struct Worker {
     /// The session it always uses, unless it takes one from the pool.
     pub session: Option<usize>,
     pub activity: Activity,
-    /// Whether it holds a lock briefly every second, instead of racing for a long lease in each [`EPISODE`].
+    /// Whether it holds a lock briefly every second, instead of racing for a long lease in each episode.
     pub is_busy: bool,
 }
 
@@ -123,7 +123,7 @@ impl World {
         let think_time = match self.plan.scenario {
             Scenario::SimultaneousCallers => CRON_INTERVAL - self.now() % CRON_INTERVAL,
             Scenario::RollingFaults if self.workers[worker].is_busy => SECOND - self.now() % SECOND,
-            Scenario::RollingFaults => EPISODE - self.now() % EPISODE,
+            Scenario::RollingFaults => self.plan.episode() - self.now() % self.plan.episode(),
             Scenario::Overload => log_uniform(&mut self.random, self.plan.min_think_time, 20 * MS),
             _ => log_uniform(&mut self.random, self.plan.min_think_time, self.plan.ttl_ms * MS / 2),
         };
