@@ -141,7 +141,7 @@ impl World {
     /// not have been the same ones throughout.
     fn was_majority_available(&self, client: usize, masters: &[usize], since: Nanos, recovery_time: Nanos) -> bool {
         // Limit (guarantees.md): a master must respond much faster than the timeouts, and the process must be running.
-        if !self.plan.timeouts_cover_latency() || !self.are_drivers_prompt() {
+        if !self.plan.timeouts_cover_latency() || self.driver_catches_up_at(client) > since {
             return false;
         }
         let outages = self.history.outages.iter().filter(|outage| outage.client == client);
