@@ -491,7 +491,7 @@ impl World {
         let call = &self.history.ops[op];
         let masters = self.count_masters_with(self.history.leases[&op].lease.lock_state());
         // Limit (`Redlock.unlock`): a release by value ignores `min_hold`.
-        if masters < self.quorum() && !call.is_released_by_key && self.plan.is_ideal(call.ttl_ms) {
+        if masters < self.quorum() && !call.is_released_by_key && !self.may_have_lost_key(op) {
             self.violation(Violation::MinHoldIgnored, &[op], &format!("op {op}: {masters} masters have the lock"));
         }
     }

@@ -99,7 +99,7 @@ pub enum Violation {
     NotExtended,
     /// Without faults, a free lock with waiters is acquired within a few round trips, whatever their timeouts.
     FreeLockIdle,
-    /// Without faults, a quorum keeps a released lock until its `min_hold` has elapsed.
+    /// A quorum keeps a released lock until its `min_hold` has elapsed.
     MinHoldIgnored,
     /// Without faults, no new reader gets the lock while a writer waits for it.
     WriterStarves,
