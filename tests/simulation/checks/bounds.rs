@@ -83,14 +83,14 @@ impl Plan {
 
     /// Whether an attempt fits into half of this TTL, after which the engine gives up on a round.
     ///
-    /// Limit (guarantees.md): a master is only available if it responds much faster than the TTL.
+    /// Limit (runtime.md): a master is only available if it responds much faster than the TTL.
     pub fn ttl_covers_latency(&self, ttl_ms: u64) -> bool {
         ttl_ms * MS / 2 > self.time_to_attempt()
     }
 
     /// Whether commands are written immediately, and an attempt fits into the reply and connect timeouts.
     ///
-    /// Limit (guarantees.md): a master is only available if it responds much faster than the timeouts.
+    /// Limit (runtime.md): a master is only available if it responds much faster than the timeouts.
     pub fn timeouts_cover_latency(&self) -> bool {
         self.socket_timeout.min(as_nanos(REPLY_TIMEOUT)) > self.time_to_attempt() && !self.has_small_send_buffer()
     }
@@ -153,7 +153,7 @@ impl World {
 
     /// Whether a call that began at `since` could count on a master. Calls back off for much longer than repairs.
     ///
-    /// Limit (guarantees.md): a master counts again after the recovery time.
+    /// Limit (runtime.md): a master counts again after the recovery time.
     pub fn could_vote(&self, client: usize, master: usize, since: Nanos) -> bool {
         self.was_healthy(client, master, since.saturating_sub(RECOVERY_TIME - SECOND))
     }

@@ -384,7 +384,7 @@ impl World {
     /// Checks that a lease's extension did not fail although a healthy quorum had the lock.
     fn check_failed_extension(&mut self, op: usize, began: Instant) {
         let LeaseRecord { ref lease, client, shortest_ttl, .. } = self.history.leases[&op];
-        // Limits (guarantees.md): a lease needs masters that respond much faster than its TTL, a running process and an
+        // Limits (runtime.md): a lease needs masters that respond much faster than its TTL, a running process and an
         // unblocked event loop.
         let requested_ttl = lease.with(|state| state.capped(began, shortest_ttl));
         let finished_by = began.after(Duration::from_nanos(self.plan.time_to_attempt()));
@@ -395,7 +395,7 @@ impl World {
             return;
         }
 
-        // Limit (guarantees.md): a master has a recovery time, of which this check allows a second plus the TTL.
+        // Limit (runtime.md): a master has a recovery time, of which this check allows a second plus the TTL.
         // Checker limit: a master that got the lock during the extension may have replied before that.
         let one_ttl_ago = self.now().saturating_sub(lease.with(|state| state.ttl()).ms * MS);
         let could_extend = |&master: &usize| {

@@ -1,4 +1,4 @@
-//! Checks the availability guarantee in `docs/guarantees.md`: leases survive and calls succeed with a majority.
+//! Checks that leases survive and calls succeed with a majority, within the limits in `docs/internals/runtime.md`.
 //!
 //! Whether a master is available follows from the injected faults alone, and never from what the engine knows or does.
 
@@ -17,7 +17,7 @@ use crate::simulation::world::World;
 pub const RECOVERY_TIME: Nanos = 10 * SECOND;
 /// The recovery time for a single attempt or a contended call, over connections that may have been idle.
 ///
-/// Limit (guarantees.md): a failure or a recovery can go unnoticed until a call needs that master.
+/// Limit (runtime.md): a failure or a recovery can go unnoticed until a call needs that master.
 const UNNOTICED: Nanos = FOREVER;
 /// A session is busy if a call starts there at least this often.
 const BUSY_INTERVAL: Nanos = 2 * SECOND;
@@ -58,7 +58,7 @@ impl World {
     /// Checks that an acquisition failed only because of other clients, if a majority was available.
     pub fn check_acquisition_succeeds(&mut self, op: usize, votes: &[Vote]) {
         let call = &self.history.ops[op];
-        // Limit (guarantees.md): a hung master can make a contended call time out.
+        // Limit (runtime.md): a hung master can make a contended call time out.
         let has_timeout = matches!(call.retry, Retry::Until(_));
         // The call need not have waited for a refusal.
         let has_refused = |key, master| self.facts_of(op, key, master).iter().any(|facts| facts.refused);
@@ -70,7 +70,7 @@ impl World {
         // Limit (guarantees.md): `DEL` is not a tolerated fault.
         let was_deleted = call.keys.last().is_some_and(|key| self.was_deleted(&call.resources, key));
         if !is_contended && !call.is_cancelled && had_time && !was_deleted {
-            // Limit (guarantees.md): a refused attempt does not wait for a failed master, so a recovery can go
+            // Limit (runtime.md): a refused attempt does not wait for a failed master, so a recovery can go
             // unnoticed. The same is true of a last attempt that the timeout cuts short.
             let full_attempts = call.attempts().saturating_sub(has_timeout.into());
             let has_retried = full_attempts > 1 && !call.is_contended;
@@ -86,7 +86,7 @@ impl World {
     pub fn check_extension_succeeds(&mut self, extension: &ExtensionRecord, blocked: Nanos) {
         let ExtensionRecord { op, ttl, start, local_start, .. } = *extension;
         let lease = &self.history.leases[&op].lease;
-        // Limit (guarantees.md): a master must respond much faster than the TTL, both the old one and the new one.
+        // Limit (runtime.md): a master must respond much faster than the TTL, both the old one and the new one.
         let requested = lease.with(|state| state.capped(local_start, ttl));
         let has_timed_out = self.local_time(extension.client) >= extension.lost_at;
         let had_time = self.plan.ttl_covers_latency(requested.ms) && !has_timed_out && blocked == 0;
@@ -98,7 +98,7 @@ impl World {
 
     /// Checks that `owned()` did not report an outage although a majority was available since the call `began`.
     pub fn check_owned_succeeds(&mut self, op: usize, began: Nanos) {
-        // Limit (guarantees.md): `owned()` needs a majority that has the key.
+        // Limit (runtime.md): `owned()` needs a majority that has the key.
         let Some(key) = self.safety.held_key(op) else { return };
         let lock_state = self.history.leases[&op].lease.lock_state();
         let had_lock = |&master: &usize| {
@@ -140,7 +140,7 @@ impl World {
     /// Whether enough of `masters` for a majority were available to `client` at every moment since `since`. They need
     /// not have been the same ones throughout.
     fn was_majority_available(&self, client: usize, masters: &[usize], since: Nanos, recovery_time: Nanos) -> bool {
-        // Limit (guarantees.md): a master must respond much faster than the timeouts, and the process must be running.
+        // Limit (runtime.md): a master must respond much faster than the timeouts, and the process must be running.
         if !self.plan.timeouts_cover_latency() || self.driver_catches_up_at(client) > since {
             return false;
         }
@@ -156,7 +156,7 @@ impl World {
 
     /// The masters on which no other key has kept the lock of `op` out since `since`.
     ///
-    /// Limit (guarantees.md): a master does not count for a lock while it has another client's key.
+    /// Limit (runtime.md): a master does not count for a lock while it has another client's key.
     fn masters_without_rival_key(&self, op: usize, since: Nanos) -> Vec<usize> {
         let key = &self.history.leases[&op].lease.lock_state().key;
         let is_free =
