@@ -13,6 +13,7 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use redlock::address::{Address, Keepalive};
 use redlock::clock::{Clock as EngineClock, Instant};
+use redlock::net::socket::MAX_CONNECT_AGE;
 use redlock::runtime::{ByteStream, Effects, Handle, HostWaker, Stream};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -223,7 +224,13 @@ impl Effects for Host {
         let handle = handle.clone();
         async move {
             let connected = std::future::poll_fn(|cx| stream.poll_connected(cx));
-            handle.timeout_while_driven(timeout, connected).await.ok_or(io::ErrorKind::TimedOut)??;
+            // The same two limits as in `connect_any`.
+            let connected = handle.timeout_while_driven(timeout, connected);
+            handle
+                .timeout(timeout.max(MAX_CONNECT_AGE), connected)
+                .await
+                .flatten()
+                .ok_or(io::ErrorKind::TimedOut)??;
             Ok(Box::new(stream) as Stream)
         }
         .boxed()
