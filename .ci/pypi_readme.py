@@ -13,6 +13,8 @@ REPOSITORY = f"{os.environ['GITHUB_SERVER_URL']}/{os.environ['GITHUB_REPOSITORY'
 COMMIT = os.environ["GITHUB_SHA"]
 # Matches the prefix and target of a link or image, unless the target is absolute or an anchor on the same page.
 LINK = re.compile(r'(\]\(|^\[[^\]]+\]: |\bsrc=")(?!\w+:|#)([^\s")]+)', re.MULTILINE)
+# Matches the instructions for installing from a checkout. The rest of that section also applies to the package on PyPI.
+FROM_CHECKOUT = re.compile(r"^## Install\n.*?^Building requires .*?\n\n", re.MULTILINE | re.DOTALL)
 INSTALL = f"""## Install
 
 Uninstall redlock-py first, because both packages provide the `redlock` module.
@@ -41,7 +43,7 @@ def absolute(link: re.Match[str]) -> str:
 
 
 readme, project = Path("README.md"), Path("pyproject.toml")
-page, sections = re.subn(r"(?ms)^## Install\n.*?^Building requires .*?\n\n", INSTALL, readme.read_text(encoding="utf-8"))
+page, sections = FROM_CHECKOUT.subn(INSTALL, readme.read_text(encoding="utf-8"))
 if sections != 1:
     sys.exit('README.md must have exactly one "Install" section, with a paragraph that starts "Building requires".')
 readme.write_text(LINK.sub(absolute, page), encoding="utf-8")
