@@ -322,8 +322,8 @@ impl Plan {
         self.end = at;
     }
 
-    /// How often the callers of [`Scenario::RollingFaults`] start. Each such episode has one fault, and the recovery time.
-    /// With a long TTL, the fault can last for 75 s or more, which outlasts both the TTL and the longest backoff.
+    /// How often the callers of [`Scenario::RollingFaults`] start. Each such episode has one fault, and the recovery
+    /// time. With a long TTL, the fault can last for 75 s or more, which outlasts both the TTL and the longest backoff.
     pub const fn episode(&self) -> Nanos {
         if self.ttl_ms > SHORT_TTL_MS { 135 * SECOND } else { 16 * SECOND }
     }
