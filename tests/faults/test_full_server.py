@@ -131,6 +131,27 @@ def test_renewal_with_three_full_servers(interface, servers, make_proxy):
     nothing_left(servers)
 
 
+@pytest.mark.timing
+def test_single_attempts_share_connection_that_opened_later(masters, make_proxy):
+    """The thread's connection attempt spans its calls, and began when there was no connection to share."""
+    (server,) = masters(1)
+    proxy = make_proxy(server)
+    dlm, adlm = Redlock([proxy.url], 1), AsyncRedlock([proxy.url])
+
+    async def main(black_hole):
+        proxy.target = (proxy.host, black_hole)
+        for _ in range(2):  # the first call waits for as long as its connection attempt lasts
+            assert await asyncio.to_thread(dlm.lock, "r", TTL) is False
+
+        proxy.target = (server.host, server.port)
+        assert await adlm.lock("other", TTL)
+        proxy.target = (proxy.host, black_hole)
+        await asyncio.to_thread(wait_until, lambda: dlm.lock("r", TTL), 20, "a lock over the event loop's connection")
+
+    with syn_black_hole() as black_hole:
+        run(main(black_hole))
+
+
 @pytest.mark.slow
 def test_losing_last_connection_is_an_outage(masters, make_proxy):
     proxy = make_proxy(masters(1)[0])
