@@ -5,13 +5,16 @@ from __future__ import annotations
 import argparse
 import io
 import json
+import re
 
 import pytest
 
+from redlock import Redlock
 from redlock.cli import checks, main
 from redlock.cli.facts import Facts
+from support.locks import HANG_TIMEOUT, assert_refused, manager, take
 from support.servers import Server, ServerKind, wait_until
-from support.topology import Cluster, SentinelGroup
+from support.topology import Cluster, SentinelGroup, replicate
 
 QUIET = ("same-machine", "persistence", "latency")  # checks that can fail for any server on this machine
 
@@ -268,6 +271,106 @@ def test_unverified_certificate_is_error(masters, make_tls_proxy, authority, doc
     assert doctor(f"{front.url}?ssl_ca_certs={authority.ca}") == (0, [])
     code, found = doctor(f"{front.url}?ssl_cert_reqs=none")
     assert (code, found) == (2, [("tls", "error", name(front))])
+
+
+# -- following the remedies on a server that holds data and a lock -----------------------------------------------------
+
+DAY = 86_400  # seconds
+
+
+@pytest.fixture
+def remedy(run_json):
+    """Return the doctor's remedy for one check on a server, which is empty if the check passes."""
+
+    def call(server, check):
+        _, report = run_json("doctor", "--samples=1", "--read-only", server.url)
+        (finding,) = (each for each in report["findings"] if each["check"] == check)
+        return finding["remedy"]
+
+    return call
+
+
+def store_data_and_lock(server):
+    server.admin.set("data", "precious")
+    return take(manager([server]), ttl=DAY, renew=False, timeout=HANG_TIMEOUT)
+
+
+def assert_data_and_lock_survive(server, lease):
+    assert server.admin.mget("data", "r") == [b"precious", lease.key]
+    assert_refused(manager([server]), timeout=0)
+
+
+def run_commands(server, advice):
+    for command in re.findall(r"CONFIG SET [\w-]+ \w+|REPLICAOF NO ONE", advice):
+        server.admin.execute_command(*command.split())
+
+
+@pytest.mark.all_server_kinds
+def test_persistence_remedy_keeps_data_and_lock(spawn, remedy, tmp_path):
+    """A server that starts with `appendonly yes` and has no append-only file yet ignores its snapshot."""
+    configuration = tmp_path / "redis.conf"
+    configuration.touch()
+    server = spawn("--include", str(configuration))
+    lease = store_data_and_lock(server)
+    server.admin.save()
+
+    advice = remedy(server, "persistence")
+    run_commands(server, advice)
+    wait_until(lambda: server.info("aof_rewrite_in_progress") == 0)
+    configuration.write_text("\n".join(re.findall(r"append\w+ (?:yes|always)", advice)))
+    server.restart()
+
+    assert_data_and_lock_survive(server, lease)
+    assert remedy(server, "persistence") == ""
+
+
+def test_persistence_remedy_without_config_is_restart_guard(spawn, remedy):
+    """An operator whose CONFIG SET fails might go on to edit the configuration file."""
+    advice = remedy(spawn("--rename-command", "CONFIG", ""), "persistence")
+    assert "appendonly" not in advice
+    assert re.search(r"restart_guard .*longest TTL.* of any program", advice)
+    assert "--ignore persistence" in advice
+
+
+def test_eviction_remedy_keeps_data_and_lock(spawn, remedy):
+    server = spawn("--maxmemory", "1gb", "--maxmemory-policy", "volatile-lru")
+    lease = store_data_and_lock(server)
+
+    advice = remedy(server, "eviction")
+    run_commands(server, advice)
+    assert remedy(server, "eviction") == ""
+    server.admin.config_set("maxmemory", 1)  # the server is now full
+
+    assert_data_and_lock_survive(server, lease)
+    assert "OOM" in str(assert_refused(manager([server]), "another", timeout=0))
+    assert re.search(r"is a cache, .*separate server.*\n.*noeviction.*fail", advice)
+
+
+def test_replica_remedy_creates_no_second_master(spawn, remedy):
+    master, replica = spawn(), spawn()
+    replicate(master, replica)
+    run_commands(replica, remedy(replica, "role"))
+
+    lease = store_data_and_lock(master)
+    assert_refused(manager([replica]), timeout=0)
+    assert_data_and_lock_survive(master, lease)
+
+
+def test_failover_remedy_keeps_data_and_lock(spawn, remedy):
+    master, replica = spawn(), spawn()
+    replicate(master, replica)
+    advice = remedy(master, "failover")
+    min_replicas = int(re.search(r"min_replicas=(\d+)", advice)[1])
+    master.admin.set("data", "precious")
+    lease = take(Redlock([master.url], min_replicas=min_replicas), ttl=DAY, renew=False, timeout=HANG_TIMEOUT)
+
+    master.kill()
+    replica.admin.replicaof("NO", "ONE")
+
+    assert_data_and_lock_survive(replica, lease)
+    assert "quarantined" in str(assert_refused(Redlock([replica.url], restart_guard=DAY), "another", timeout=0))
+    assert re.search(r"restart_guard .*longest TTL.* of any program", advice)
+    assert re.search(r"min_replicas=1.*locks can be lost", advice)
 
 
 # -- problems that no server on this machine has: the checks get synthetic facts ---------------------------------------

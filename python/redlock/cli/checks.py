@@ -28,6 +28,16 @@ CLOCK_ERROR_MS = 60_000  # fencing tokens tolerate less than a minute of skew
 _LEVELS_BY_SEVERITY: tuple[Level, ...] = ("error", "warning", "unknown", "ok")
 _MULTI_SERVER_CHECKS = ("count", "same-server", "same-machine")
 
+# Parts of several remedies. See `Finding.remedy` for the rule that all remedies follow.
+_CHANGE_SERVERS = (
+    'adding or removing only one server per deployment (see "Change the list of servers" in the production checklist)'
+)
+_USE_RESTART_GUARD = (
+    "in all clients, set restart_guard (--restart-guard) to the longest TTL, min_hold or extension of any program, in "
+    "seconds; after each restart or failover, the server then grants no locks for that long"
+)
+_IGNORE_AFTERWARD = "the doctor cannot see client settings, so pass --ignore {} once you have applied them"
+
 
 class Finding(NamedTuple):
     """One result of a doctor check.
@@ -38,7 +48,8 @@ class Finding(NamedTuple):
         server: the affected server, or ``None`` if the finding applies to the whole deployment.
         what: what the check found. Printed after the server's name, if there is one.
         why: why the finding matters.
-        remedy: how to fix the problem.
+        remedy: how to fix the problem, with one step or alternative per line. Following it literally must neither lose
+            data nor give a lock two holders, and each line states its own cost or precondition.
     """
 
     check: str
@@ -134,7 +145,7 @@ def _check_count(deployment: Deployment) -> Iterator[Finding]:
             None,
             f"the number of servers is even: {count}",
             f"{count} servers tolerate no more failures than {count - 1}, and two clients can split the vote evenly",
-            f"use {count - 1} or {count + 1} servers; add or remove only one server at a time",
+            f"use {count - 1} or {count + 1} servers, {_CHANGE_SERVERS}",
         )
 
 
@@ -150,7 +161,7 @@ def _check_same_server(deployment: Deployment) -> Iterator[Finding]:
                 None,
                 f"the same server is listed under {len(names)} names: {', '.join(names)}",
                 "the server gets several votes, so a lock can be acquired without a true majority",
-                "list each server once, with a single database",
+                f"list each server once, with a single database, {_CHANGE_SERVERS}",
             )
 
     for cluster in {server.cluster for server in deployment.reachable} - {None}:
@@ -181,7 +192,7 @@ def _check_same_machine(deployment: Deployment) -> Iterator[Finding]:
                 None,
                 f"{len(names)} servers run on the same machine: {host}",
                 "a single machine failure takes all of them down",
-                "run each server on a separate machine, rack or zone",
+                f"switch to servers on separate machines, racks or zones, {_CHANGE_SERVERS}",
             )
 
 
@@ -194,7 +205,7 @@ def _check_role(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 "is a replica",
                 "a read-only replica cannot grant locks, and a writable replica loses its locks when it resynchronizes",
-                "list the master instead, or promote the replica with REPLICAOF NO ONE",
+                "list its master instead",
             )
 
 
@@ -205,22 +216,26 @@ def _check_failover(deployment: Deployment) -> Iterator[Finding]:
             continue
         automatic = server.info.get("cluster_enabled") or server.sentinels or server.uses_sentinel
         how = "fails over automatically to" if automatic else "has"
-        if len(deployment.servers) == 1 and server.info.get("cluster_enabled"):
-            remedy = f"use min_replicas={replicas} (--min-replicas) and fencing tokens in all clients"
-        elif len(deployment.servers) == 1:
-            remedy = f"use min_replicas={replicas} and restart_guard (--min-replicas, --restart-guard) in all clients"
-        else:
-            remedy = "remove the replicas: the other servers already provide redundancy"
-            if automatic:
-                remedy += "; disable automatic failover"
+        lines = [_guard_remedy(server), 'an ACL user needs the permissions in "Security and ACL permissions" for that']
+        if len(deployment.servers) == 1:  # the setting applies to all servers, and others may have fewer replicas
+            lines.append(
+                f"for more safety, add min_replicas={replicas} (--min-replicas) if the server allows WAIT; while a "
+                "replica is down, the server then grants no locks, and held locks can be lost"
+            )
+        lines.append(_IGNORE_AFTERWARD.format("failover"))
         yield Finding(
             "failover",
             "warning",
             server.name,
             f"{how} {replicas} replica{'s' if replicas > 1 else ''}",
             "replication is asynchronous: a promoted replica may be missing a lock and grant it a second time",
-            remedy,
+            "\n".join(lines),
         )
+
+
+def _guard_remedy(server: Facts) -> str:
+    """Return the client-side remedy for a server that can lose locks. A cluster does not support ``restart_guard``."""
+    return "use fencing tokens in all clients" if server.info.get("cluster_enabled") else _USE_RESTART_GUARD
 
 
 def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
@@ -234,7 +249,9 @@ def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 f"evicts keys when memory is full: {policy}",
                 "locks are keys with a TTL, so a held lock can be evicted and then acquired by another client",
-                "run CONFIG SET maxmemory-policy noeviction, and update the configuration file to match",
+                f"if the server is a cache, move the locks to a separate server, {_CHANGE_SERVERS}\n"
+                "otherwise, run CONFIG SET maxmemory-policy noeviction and update the configuration file, or use your "
+                "provider's settings; all writes and new locks then fail whenever memory is full",
             )
         elif limit and int(server.info["used_memory"]) > limit * 0.9:
             yield Finding(
@@ -243,15 +260,25 @@ def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 "is close to its memory limit",
                 "the server cannot grant locks once memory is full",
-                "raise maxmemory, or move other data off the server",
+                "raise maxmemory if the machine has memory to spare, or move other data off the server",
             )
+
+
+_ENABLE_AOF = (
+    "if the server's data directory survives restarts, run CONFIG SET appendonly yes and CONFIG SET appendfsync always "
+    "on the running server, which slows every write\n"
+    "only after both succeed and INFO shows aof_rewrite_in_progress:0, add them to the configuration file: editing the "
+    "file first and restarting deletes all data"
+)
+_ENABLE_FSYNC = (
+    "if the server's data directory survives restarts, run CONFIG SET appendfsync always, which slows every write, and "
+    "update the configuration file"
+)
 
 
 def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
     for server in deployment.reachable:
-        alternative = (
-            "use fencing tokens" if server.info.get("cluster_enabled") else "use restart_guard=True in all clients"
-        )
+        guard = f"{_guard_remedy(server)}\n{_IGNORE_AFTERWARD.format('persistence')}"
         fsync = (server.config or {}).get("appendfsync")
         if not int(server.info["aof_enabled"]):
             yield Finding(
@@ -260,7 +287,7 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 "has no append-only file",
                 "a restart loses held locks, which other clients can then acquire",
-                f"set appendonly yes and appendfsync always, or {alternative}",
+                guard if server.config is None else f"{_ENABLE_AOF}\nor, {guard}",
             )
         elif fsync is None:
             yield _unknown_finding("persistence", server, "CONFIG is not allowed, so appendfsync is unknown")
@@ -271,7 +298,7 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 f"does not fsync every write: appendfsync {fsync}",
                 "a power failure loses recently acquired locks, which other clients can then acquire",
-                f"set appendfsync always, or {alternative}",
+                f"{_ENABLE_FSYNC}\nor, {guard}",
             )
 
 
@@ -303,7 +330,7 @@ def _check_clock(deployment: Deployment) -> Iterator[Finding]:
                 clock.name,
                 f"has a clock {format_duration(abs(skew_ms))} {'ahead' if skew_ms > 0 else 'behind'}",
                 "each server expires locks by its own clock, so a clock jump makes locks expire early or late",
-                "run an NTP client that slews the clock instead of stepping it",
+                "run an NTP client that slews the clock, by less than 1%, instead of stepping it",
             )
 
     for server in deployment.reachable:
@@ -326,7 +353,7 @@ def _check_latency(deployment: Deployment) -> Iterator[Finding]:
                 f"p99 {format_duration(p99)}",
                 f"with a TTL of {format_duration(deployment.ttl_ms)}, a call waits up to {format_duration(timeout)} "
                 "for a reply, and slow replies reduce the lock's validity",
-                "move the server closer to its clients, check SLOWLOG, or use a longer TTL",
+                "check SLOWLOG for slow commands, or run the clients closer to the server",
             )
 
 
@@ -360,7 +387,7 @@ def _check_commands(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 "does not support the EVAL command",
                 "locks require Lua scripts, so this server is not used for locking",
-                "remove the rename-command directive for EVAL, or use another server",
+                "stop all clients, wait for your longest TTL, and then switch to a server that supports Lua scripts",
             )
 
 
@@ -416,7 +443,8 @@ def _check_tls(deployment: Deployment) -> Iterator[Finding]:
             else:
                 what = "is accessed without TLS or a password"
                 why = "any client can acquire or release any lock"
-            yield Finding("tls", "warning", server.name, what, why, "use a rediss:// URL and a dedicated ACL user")
+            remedy = "if the server has a TLS port, use it with a rediss:// URL; connect as a dedicated ACL user"
+            yield Finding("tls", "warning", server.name, what, why, remedy)
 
 
 def _check_installed(_deployment: Deployment) -> Iterator[Finding]:

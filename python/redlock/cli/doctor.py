@@ -91,7 +91,9 @@ def _format_finding(finding: Finding, server_names: Sequence[str], *, color: boo
     if finding.why:
         lines.append(f"    why: {finding.why}")
     if finding.remedy:
-        lines.append(f"    fix: {finding.remedy}")
+        first, *others = finding.remedy.splitlines()
+        lines.append(f"    fix: {first}")
+        lines += [f"         {line}" for line in others]
     return lines
 
 
