@@ -235,7 +235,8 @@ def _wait_for_group(child: Child, signals: Signals, kill_at: float) -> None:
 
 def _warn_if_unkillable(out: Output, child: Child, name: str) -> None:
     if child.belongs_to_another_user():
-        out.warn(f"error: {name}: another user's processes are still running without the lock; use `sudo redlock run`")
+        advice = "use `sudo --preserve-env=REDLOCK_URLS,REDLOCK_PREFIX redlock run`"
+        out.warn(f"error: {name}: another user's processes are still running without the lock; {advice}")
 
 
 def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
