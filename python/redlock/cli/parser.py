@@ -182,7 +182,8 @@ def _add_guards(parser: argparse.ArgumentParser) -> None:
         type=lambda text: durations.ttl(text) / 1000,
         default=False,
         metavar="TIME",
-        help="don't acquire locks on a server for TIME after it restarts or fails over; set this to your longest TTL",
+        help="don't acquire locks on a server for TIME after it restarts or fails over; set this to the longest "
+        "TTL or --min-hold of any program",
     )
 
 
@@ -197,10 +198,12 @@ Run a command while holding a lock. The lock is renewed while COMMAND runs and r
 
 Signals are forwarded to COMMAND's process group. If the lock is lost or about to expire, for example
 because Redis is unreachable, that group receives SIGTERM, then SIGKILL after --kill-after. The same
-happens when --max-hold elapses, or if `redlock run` itself is killed.
+happens if `redlock run` itself is killed, and when --max-hold elapses. After --max-hold, the lock is
+held until the whole group has exited or been killed.
 
-Processes that outlive COMMAND or leave its process group keep running without the lock. In a script,
-start the job with `exec`, and use `timeout --foreground` instead of `timeout`.
+Other processes that outlive COMMAND, or leave its process group, keep running without the lock. In a
+script, start the job with `exec`, and not in a pipeline. For a time limit, use --max-hold instead of
+`timeout`.
 
 environment of COMMAND:
     REDLOCK_NAME     lock name, without the prefix
@@ -278,16 +281,16 @@ def _add_run(commands: Subcommands) -> None:
     )
     parser.add_argument(
         "--max-hold",
-        type=durations.seconds,
+        type=lambda text: durations.ttl(text) / 1000,
         metavar="TIME",
-        help="terminate COMMAND once it has held the lock for TIME (default: no limit)",
+        help="terminate COMMAND after TIME, and hold the lock until it has stopped (default: no limit)",
     )
     parser.add_argument(
         "--kill-after",
         type=durations.seconds,
         default=5.0,
         metavar="TIME",
-        help="delay between SIGTERM and SIGKILL when the lock is lost; 0 sends SIGKILL immediately (default: 5s)",
+        help="delay between SIGTERM and SIGKILL when terminating COMMAND; 0 sends SIGKILL immediately (default: 5s)",
     )
     parser.add_argument(
         "--conflict-exit-code",

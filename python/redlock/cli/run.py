@@ -6,7 +6,8 @@ import os
 import signal
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, cast
+from math import inf
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._core.types import digest
@@ -24,9 +25,24 @@ if TYPE_CHECKING:
     from redlock.cli.process import Watchdog
 
 # Exit codes. Shells use the last two as well.
-LOST = 76
+LOST = 76  # also used when --max-hold elapses
 NOT_RUNNABLE = 126
 NOT_FOUND = 127
+
+# A lease is reported lost up to 6% of its TTL before `max_hold` elapses: 1% for drift and 5% as notice (src/lease.rs).
+_EARLY_LOSS = 0.07
+
+
+class _Exit(NamedTuple):
+    """How the child process exited.
+
+    Attributes:
+        code: the exit code, or -n if signal n terminated the child.
+        was_terminated: whether ``redlock run`` terminated the child, after a loss or for ``--max-hold``.
+    """
+
+    code: int
+    was_terminated: bool
 
 
 def run(options: argparse.Namespace) -> int:
@@ -52,14 +68,12 @@ def run(options: argparse.Namespace) -> int:
         except CannotObtainLock as error:
             return _report_not_acquired(out, manager, options, error)
 
-        held_since = now()
-        code = None
         try:
-            code = _run_child(out, lease, options, signals, watchdog)
+            child_exit = _run_child(out, lease, options, signals, watchdog)
         finally:
             with suppress(LockLost):  # the exit code reports the loss
                 lease.release()
-    return _report_exit(out, lease, options, held_since, code)
+    return _report_exit(out, lease, options, child_exit)
 
 
 def _find_usage_error(options: argparse.Namespace) -> str | None:
@@ -69,6 +83,8 @@ def _find_usage_error(options: argparse.Namespace) -> str | None:
         return "--urls-file=- cannot be used with run, because COMMAND inherits standard input"
     if options.shared and (options.permits > 1 or options.fencing or options.min_hold is not None):
         return "--shared cannot be combined with --permits, --fencing or --min-hold"
+    if options.min_hold is not None and options.max_hold is not None and options.min_hold > options.max_hold:
+        return f"--min-hold must be at most --max-hold ({options.max_hold:.15g}s), not {options.min_hold:.15g}s"
     return None
 
 
@@ -99,7 +115,7 @@ def _acquire_within(
         "ttl": timedelta(milliseconds=options.ttl),
         "timeout": timeout,
         "min_hold": options.min_hold,
-        "max_hold": options.max_hold,
+        "max_hold": _lease_max_hold(options),
         "on_lost": lambda _: on_lost(),
         "fencing": options.fencing,
         "owner": options.owner,
@@ -115,6 +131,18 @@ def _acquire_within(
     mutex = manager.mutex(name, **lock_options) if has_custom_client else manager.rwlock(name, **lock_options).write
     mutex.acquire()
     return cast("Lease", mutex.lease)
+
+
+def _lease_max_hold(options: argparse.Namespace) -> float | None:
+    """Return the lease's ``max_hold``, in seconds.
+
+    The lease outlasts the child's shutdown, but still expires if this host crashes or the child survives SIGKILL.
+    """
+    if options.max_hold is None:
+        return None
+    until_kill: float = options.max_hold + options.kill_after
+    ttl: float = min(options.ttl / 1000, until_kill)
+    return until_kill + ttl * _EARLY_LOSS + 1  # a second for SIGKILL to take effect
 
 
 def _acquire_permit(semaphore: Semaphore) -> Lease:
@@ -161,8 +189,8 @@ def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namesp
     return OUTAGE
 
 
-def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog) -> int:
-    """Start the child process, supervise it until it exits, and return its exit code."""
+def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog) -> _Exit:
+    """Start the child process, and supervise it until it exits."""
     try:
         child = Child(options.command, _child_environment(lease, options), Terminal())
     except OSError as error:
@@ -177,20 +205,17 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
 
 def _supervise(
     out: Output, child: Child, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog
-) -> int:
-    """Wait for the child process to exit, terminating the child if the lease is lost.
-
-    Returns:
-        The child's exit code, or -n if signal n terminated the child.
-    """
-    kill_at = None  # set once the lease is lost and the child has been told to terminate
+) -> _Exit:
+    """Wait for the child process to exit, terminating the child if the lease is lost or ``--max-hold`` elapses."""
+    stop_at = inf if options.max_hold is None else now() - lease._state.age + options.max_hold
+    kill_at = None  # set once the child has been told to terminate
     while (code := child.exit_code) is None:
         if kill_at is None:
             if child.is_stopped:
                 watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
                 child.suspend_parent()
-            if lease.lost.is_set():
-                kill_at = _begin_termination(out, child, options, watchdog)
+            if lease.lost.is_set() or now() >= stop_at:
+                kill_at = _begin_termination(out, child, options, watchdog, stop_at)
             else:
                 watchdog.watch(child.group, now() + lease.remaining)
 
@@ -199,7 +224,7 @@ def _supervise(
         if child.is_stopped:  # resume the child only after checking the lease
             child.resume()
 
-        for number in signals.wait(_time_until_next_check(lease, kill_at)):
+        for number in signals.wait(_time_until_next_check(lease, stop_at, kill_at)):
             child.forward_signal(number)
         child.reap()
 
@@ -207,27 +232,30 @@ def _supervise(
         _wait_for_group(child, signals, kill_at)
         _warn_if_unkillable(out, child, options.name)
         child.send_signal(signal.SIGKILL)
-    return code
+    return _Exit(code, was_terminated=kill_at is not None)
 
 
-def _begin_termination(out: Output, child: Child, options: argparse.Namespace, watchdog: Watchdog) -> float:
+def _begin_termination(
+    out: Output, child: Child, options: argparse.Namespace, watchdog: Watchdog, stop_at: float
+) -> float:
     """Tell the child to terminate, and return the time at which it must be killed."""
     terminate(child.group, options.kill_after)
-    kill_at: float = now() + options.kill_after
+    # If this process was paused past `stop_at`, a full --kill-after from now would outlast the lease.
+    kill_at: float = min(now(), stop_at) + options.kill_after
     watchdog.watch(child.group, kill_at + 1)  # in case this process is stopped before then
     _warn_if_unkillable(out, child, options.name)
     return kill_at
 
 
-def _time_until_next_check(lease: Lease, kill_at: float | None) -> float:
-    """Return the seconds until the watchdog needs a new deadline, or until the child must be killed."""
+def _time_until_next_check(lease: Lease, stop_at: float, kill_at: float | None) -> float:
+    """Return the seconds until the watchdog needs a new deadline, or until the child must be terminated or killed."""
     if kill_at is not None:
         return max(POLL_INTERVAL, kill_at - now())
-    return max(lease.remaining / 4, 0.01)
+    return max(min(lease.remaining / 4, stop_at - now()), 0.01)
 
 
 def _wait_for_group(child: Child, signals: Signals, kill_at: float) -> None:
-    """Wait until ``kill_at`` at the latest for the rest of the process group, which has also lost the lease."""
+    """Wait until ``kill_at`` at the latest for the rest of the process group, which was terminated too."""
     while group_exists(child.group) and now() < kill_at:
         signals.wait(POLL_INTERVAL)
         child.reap()
@@ -251,25 +279,18 @@ def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, s
     return environment
 
 
-def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, held_since: float, code: int) -> int:
-    """Report how the child exited. Return the child's ``code``, or ``LOST`` if the lease was lost."""
-    if not lease.lost:
-        out.result({"name": options.name, "exit_code": shell_exit_code(code), "lost": None})
-        return code
-
-    reason: str = lease.lost.reason or "expired"
-    if reason == "expired" and _has_max_hold_elapsed(options, held_since):
-        reason = "--max-hold elapsed"
-    code = shell_exit_code(code)
-    out.warn(f"error: {options.name}: the lock was lost ({reason}); the command exited with code {code}")
-    out.result({"name": options.name, "error": "lost", "reason": reason, "exit_code": code, "lost": reason})
-    return LOST
-
-
-def _has_max_hold_elapsed(options: argparse.Namespace, held_since: float) -> bool:
-    max_hold: float | None = options.max_hold
-    if max_hold is None:
-        return False
-    # The lease expires slightly before `max_hold` elapses, by at most a third of the TTL.
-    ttl: float = min(options.ttl / 1000, max_hold)
-    return now() > held_since + max_hold - ttl / 3
+def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_exit: _Exit) -> int:
+    """Report how the child exited. Return its exit code, or ``LOST`` after a loss or ``--max-hold``."""
+    name = options.name
+    code = shell_exit_code(child_exit.code)
+    if lease.lost:
+        reason = lease.lost.reason or "expired"
+        out.warn(f"error: {name}: the lock was lost ({reason}); the command exited with code {code}")
+        out.result({"name": name, "error": "lost", "reason": reason, "exit_code": code, "lost": reason})
+        return LOST
+    if child_exit.was_terminated:
+        out.warn(f"error: {name}: --max-hold elapsed, so the command was terminated; it exited with code {code}")
+        out.result({"name": name, "error": "max-hold", "reason": "--max-hold elapsed", "exit_code": code, "lost": None})
+        return LOST
+    out.result({"name": name, "exit_code": code, "lost": None})
+    return child_exit.code
