@@ -9,6 +9,7 @@ import pytest
 
 from support.locks import nothing_left
 from support.network import CLIENT, SERVER, Network, why_unavailable
+from support.servers import wait_until
 
 pytestmark = [pytest.mark.one_python, pytest.mark.timing, pytest.mark.linux("network namespaces")]
 
@@ -49,6 +50,25 @@ def test_lost_set_does_not_arrive_after_release(network, call):
         assert program.hear() == "released"
         network.wait_for_retransmissions()
         nothing_left([network.server])
+
+
+def test_replaced_connection_frees_slot_on_server(network):
+    source = """
+        dlm = Redlock(sys.argv[1:])
+        while hear():
+            dlm.unlock(dlm.lock("r", 60_000))
+            say("released")
+    """
+    with network.program(source) as program:
+        program.say("connect")
+        assert program.hear() == "released"
+        (old,) = network.server.connections()
+        with network.dropping_packets_to(SERVER, CLIENT):
+            program.say("lock")
+            time.sleep(SHORT_OUTAGE)
+        assert program.hear() == "released"
+        wait_until(lambda: old["id"] not in [each["id"] for each in network.server.connections()])
+        assert len(network.server.connections()) == 1
 
 
 def test_lost_set_of_canceled_call_does_not_arrive_later(network):
