@@ -31,7 +31,12 @@ const MARKER_TTL_MS: u64 = 10 * 365 * 24 * 3600 * 1000;
 
 /// The error message for using the restart guard with a cluster.
 const GUARD_ON_CLUSTER: &str = "restart_guard cannot protect a cluster: a node can lose its locks and then hand their \
-    slot to a node that did not restart; use min_replicas and fencing tokens instead";
+    slot to a node that did not restart; use min_replicas, which stops locking while a replica is down, and fencing \
+    tokens instead";
+
+/// The error message for a denied `INFO`. Without access to [`MARKER`], every new process would quarantine a server
+/// that has ever been promoted.
+const GUARD_WITHOUT_INFO: &str = "restart_guard requires INFO; allow +info +pttl ~redlock::failover* in the user's ACL";
 
 /// The size limit for a `CLUSTER SLOTS` reply, in KiB. This is enough even if every slot is a separate range.
 const SLOT_MAP_KIB: usize = 8192;
@@ -213,7 +218,7 @@ async fn query_info(connection: &Connection, section: &str) -> Result<Info, Erro
     let text = match reply.extract_error().map_err(Error::from) {
         Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
         Err(error) if error.is_transient() => return Err(error),
-        Err(_) => return Err(Error::Denied("restart_guard requires INFO; allow +info in the user's ACL".into())),
+        Err(_) => return Err(Error::Denied(GUARD_WITHOUT_INFO.into())),
     };
     let field = |line: &str| line.split_once(':').map(|(name, value)| (name.to_owned(), value.trim().to_owned()));
     Ok(text.lines().filter_map(field).collect())
