@@ -1,6 +1,6 @@
 """Charge an order from a Celery task, ignoring duplicate deliveries.
 
-Start `celery --app celery_task worker`, then run this command twice:
+Install `celery[redis]`, start `celery --app celery_task worker`, then run this command twice:
 
 celery --app celery_task call celery_task.charge_order --args '[7]'
 """
@@ -22,10 +22,10 @@ def charge(order_id):
     print("charging order", order_id)
 
 
-@app.task(bind=True, acks_late=True, reject_on_worker_lost=True, max_retries=None)
+@app.task(bind=True, acks_late=True, reject_on_worker_lost=True, max_retries=None, time_limit=600)
 def charge_order(self, order_id):
     try:
-        with dlm.mutex(f"order:{order_id}", timeout=0, max_hold=600) as lease:
+        with dlm.mutex(f"order:{order_id}", timeout=0) as lease:
             if database.sismember("charged", order_id):  # check while holding the lock
                 return
             lease.ensure(5)

@@ -1,6 +1,6 @@
 """Reject concurrent requests for the same order.
 
-Start `uvicorn fastapi_service:app`, then run this command twice in parallel:
+Install `fastapi` and `uvicorn`, start `uvicorn fastapi_service:app`, then run this command twice in parallel:
 
 curl -X POST localhost:8000/orders/7/send
 """

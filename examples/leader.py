@@ -6,11 +6,14 @@ Run `python leader.py` in several terminals, then kill the leader to see a failo
 import os
 import signal
 import sys
+import threading
 import time
 
 from redlock import LockLost, Redlock
 
 dlm = Redlock.from_url(os.environ.get("REDIS_URL", "redis://localhost:6379"))
+mutex = dlm.mutex("leader", ttl=10)
+stopping = threading.Event()
 
 
 def do_one_step():
@@ -18,12 +21,18 @@ def do_one_step():
     time.sleep(1)
 
 
+def stop(*_):
+    stopping.set()  # the leader finishes its step first
+    if mutex.lease is None:
+        sys.exit()
+
+
 def main():
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # release the lock on SIGTERM
-    while True:
+    signal.signal(signal.SIGTERM, stop)
+    while not stopping.is_set():
         try:
-            with dlm.mutex("leader", ttl=10) as lease:
-                while True:
+            with mutex as lease:
+                while not stopping.is_set():
                     lease.ensure(2)  # longer than one step, less than half the TTL
                     do_one_step()
         except LockLost as error:

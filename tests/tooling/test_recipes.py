@@ -145,11 +145,39 @@ def test_celery_deduplicates_task(server, tmp_path, pool, is_killed):
     assert server.admin.llen("done") == 1
 
 
+def with_short_limits(code):
+    """Return a recipe in which the TTL, `max_hold` and any time limit elapse within seconds."""
+    code = re.sub(r"\bmax_hold=\d+", "max_hold=3", code)
+    code = re.sub(r"\btime_limit=\d+", "time_limit=2", code)
+    return code.replace("timeout=0", "timeout=0, ttl=3").replace("ensure(5)", "ensure(0)")
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_stalled_celery_task_does_not_overlap_duplicate(server, tmp_path, pool):
+    """The prefork pool kills the stalled task at its time limit. The threads pool has no time limits."""
+    code = with_short_limits(example("celery.md", "def charge_order")).replace("countdown=5", "countdown=0.5")
+    module(tmp_path / "shop.py", code, ORDERS)
+    worker = ("celery", "--app=shop", "worker", "--concurrency=2", "--loglevel=warning", f"--pool={pool}")
+    with celery.Celery(broker=server.url) as app, running(tmp_path, *worker):
+        app.send_task("shop.charge_order", (7,))
+        wait_for_event(server, "begun")
+        app.send_task("shop.charge_order", (7,))
+        if pool == "prefork":
+            second = wait_for_event(server, "begun")
+            server.admin.set("enough", 1)
+            assert wait_for_event(server, "done") == second
+            assert not server.admin.blpop("done", timeout=1), "the stalled task was still running"
+        else:
+            wait_until(lambda: server.admin.llen("retried") > 8 or server.admin.exists("begun"), LONG)
+            assert runs_and_overlaps(server) == (1, 0)
+
+
 @pytest.mark.parametrize("endpoint", ["send", "print"])
 def test_fastapi_request_holds_lock_past_ttl(server, tmp_path, endpoint):
     work = "import asyncio\nprint_invoice = work\nasync def send(order): await asyncio.to_thread(work)"
-    code = example("fastapi.md", "def send_order") + example("fastapi.md", "def print_order")
-    module(tmp_path / "api.py", code.replace("timeout=0", "timeout=0, ttl=3"), work)
+    # A time limit cancels an async handler, but must not free the lock of a synchronous one, which keeps running.
+    send_order = example("fastapi.md", "def send_order").replace("timeout=0", "timeout=0, ttl=3")
+    module(tmp_path / "api.py", send_order, with_short_limits(example("fastapi.md", "def print_order")), work)
     uvicorn, path = ("uvicorn", "--fd={}", "api:app"), f"/orders/7/{endpoint}"
     with ThreadPoolExecutor() as threads, serving(tmp_path, *uvicorn) as one, serving(tmp_path, *uvicorn) as other:
         slow = threads.submit(one.post, path)
@@ -192,7 +220,8 @@ async def read_state():
 
 def test_fastapi_lifespan_lock_survives_long_outage(server, tmp_path):
     ttl = 3
-    module(tmp_path / "api.py", example("fastapi.md", "def lifespan").replace("ttl=10", f"ttl={ttl}"), MAILER)
+    code = example("fastapi.md", "def lifespan").replace("ttl=10", f"ttl={ttl}").replace("ensure(2)", "ensure(0)")
+    module(tmp_path / "api.py", code, MAILER)
     with serving(tmp_path, "uvicorn", "--fd={}", "api:app") as browser:
 
         def state():
@@ -217,6 +246,38 @@ def test_fastapi_lifespan_lock_survives_long_outage(server, tmp_path):
         server.admin.pexpire("mailer", 10 * LONG * 1000)  # so that only a release can remove the key in time
         os.kill(state()["pid"], signal.SIGTERM)
         wait_until(lambda: server.get("mailer") is None, LONG)
+
+
+THREADED_MAILER = """
+from contextlib import nullcontext as open_database
+
+async def send_pending_emails():
+    await asyncio.to_thread(work)
+"""
+
+
+def assert_shutdown_waits_for_step(server, name, start):
+    """Terminate a waiting process, and then the holder of ``name`` in the middle of a step, while a rival waits."""
+    dlm = manager([server])
+    with start() as holder:
+        wait_for_event(server, "begun")
+        with start() as waiter, start() as rival:
+            wait_until(lambda: dlm.status(name).waiting == 2, LONG)
+            waiter.terminate()
+            waiter.wait(LONG)
+
+            holder.terminate()
+            assert not server.admin.blpop("begun", timeout=2), "the rival started during the holder's step"
+            server.admin.pexpire(name, 10 * LONG * 1000)  # so that only a release can remove the key in time
+            server.admin.set("enough", 1)
+            holder.wait(LONG)
+            assert wait_for_event(server, "begun") == rival.pid
+    assert runs_and_overlaps(server)[1] == 0
+
+
+def test_fastapi_shutdown_finishes_step_before_release(server, tmp_path):
+    module(tmp_path / "api.py", example("fastapi.md", "def lifespan"), THREADED_MAILER)
+    assert_shutdown_waits_for_step(server, "mailer", lambda: running(tmp_path, "uvicorn", "--port=0", "api:app"))
 
 
 def test_cron_job_runs_on_one_host(server, tmp_path):
@@ -342,6 +403,13 @@ def test_killed_leader_is_replaced(server, tmp_path):
         assert wait_for_event(server, "begun") != first
         wait_until(lambda: manager([server]).status("leader").waiting == 1, LONG)
         assert runs_and_overlaps(server) == (2, 0)
+
+
+def test_leader_finishes_step_before_release(server, tmp_path):
+    """Like an HTTP request, the step keeps running if its caller is interrupted."""
+    step = "from concurrent.futures import ThreadPoolExecutor; ThreadPoolExecutor().submit(work).result()"
+    module(tmp_path / "leader.py", example("leader.md", "do_one_step").replace("time.sleep(1)", step))
+    assert_shutdown_waits_for_step(server, "leader", lambda: running(tmp_path, "leader"))
 
 
 def test_leader_releases_lock_on_sigterm(server):
