@@ -305,6 +305,11 @@ def run_commands(server, advice):
         server.admin.execute_command(*command.split())
 
 
+def shows_required_info(server, advice):
+    info = server.admin.info()
+    return all(info[field] == 0 for field in re.findall(r"(aof_\w+):0", advice))
+
+
 @pytest.mark.all_server_kinds
 def test_persistence_remedy_keeps_data_and_lock(spawn, remedy, tmp_path):
     """A server that starts with `appendonly yes` and has no append-only file yet ignores its snapshot."""
@@ -316,12 +321,30 @@ def test_persistence_remedy_keeps_data_and_lock(spawn, remedy, tmp_path):
 
     advice = remedy(server, "persistence")
     run_commands(server, advice)
-    wait_until(lambda: server.info("aof_rewrite_in_progress") == 0)
+    wait_until(lambda: shows_required_info(server, advice))
     configuration.write_text("\n".join(re.findall(r"append\w+ (?:yes|always)", advice)))
     server.restart()
 
     assert_data_and_lock_survive(server, lease)
     assert remedy(server, "persistence") == ""
+
+
+@pytest.mark.all_server_kinds
+@pytest.mark.parametrize("is_saving", [False, True])
+def test_persistence_warns_until_append_only_file_is_written(spawn, remedy, is_saving):
+    """A restart before then deletes all data. During a snapshot, the server only schedules the write."""
+    server = spawn("--rdb-key-save-delay", "5000000")  # in µs
+    server.admin.mset(dict.fromkeys("abcdefghij", 1))
+    if is_saving:
+        server.admin.bgsave()
+    steps = remedy(server, "persistence")
+    run_commands(server, steps)
+    is_ready = shows_required_info(server, steps)
+    advice = remedy(server, "persistence")
+    server.admin.config_set("appendonly", "no")  # this and FLUSHALL stop the server's child process
+    server.admin.flushall()
+    assert not is_ready
+    assert "deletes all data" in advice
 
 
 def test_persistence_remedy_without_config_is_restart_guard(spawn, remedy):

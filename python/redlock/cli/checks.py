@@ -36,7 +36,7 @@ _USE_RESTART_GUARD = (
     "in all clients, set restart_guard (--restart-guard) to the longest TTL, min_hold or extension of any program, in "
     "seconds; after each restart or failover, the server then grants no locks for that long"
 )
-_IGNORE_AFTERWARD = "the doctor cannot see client settings, so pass --ignore {} once you have applied them"
+_IGNORE_AFTERWARD = "if you use these client settings, pass --ignore {}, because the doctor cannot see them"
 
 
 class Finding(NamedTuple):
@@ -216,7 +216,7 @@ def _check_failover(deployment: Deployment) -> Iterator[Finding]:
             continue
         automatic = server.info.get("cluster_enabled") or server.sentinels or server.uses_sentinel
         how = "fails over automatically to" if automatic else "has"
-        lines = [_guard_remedy(server), 'an ACL user needs the permissions in "Security and ACL permissions" for that']
+        lines = [_guard_remedy(server)]
         if len(deployment.servers) == 1:  # the setting applies to all servers, and others may have fewer replicas
             lines.append(
                 f"for more safety, add min_replicas={replicas} (--min-replicas) if the server allows WAIT; while a "
@@ -267,8 +267,8 @@ def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
 _ENABLE_AOF = (
     "if the server's data directory survives restarts, run CONFIG SET appendonly yes and CONFIG SET appendfsync always "
     "on the running server, which slows every write\n"
-    "only after both succeed and INFO shows aof_rewrite_in_progress:0, add them to the configuration file: editing the "
-    "file first and restarting deletes all data"
+    "add them to the configuration file only after both succeed, and INFO shows aof_rewrite_in_progress:0 and "
+    "aof_rewrite_scheduled:0; editing the file sooner and restarting deletes all data"
 )
 _ENABLE_FSYNC = (
     "if the server's data directory survives restarts, run CONFIG SET appendfsync always, which slows every write, and "
@@ -289,6 +289,15 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
                 "a restart loses held locks, which other clients can then acquire",
                 guard if server.config is None else f"{_ENABLE_AOF}\nor, {guard}",
             )
+        elif _is_creating_aof(server):
+            yield Finding(
+                "persistence",
+                "warning",
+                server.name,
+                "has not finished creating its append-only file",
+                "the server can only load a complete file",
+                "wait, and run the doctor again: until then, a restart with appendonly yes deletes all data",
+            )
         elif fsync is None:
             yield _unknown_finding("persistence", server, "CONFIG is not allowed, so appendfsync is unknown")
         elif fsync != "always":
@@ -300,6 +309,12 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
                 "a power failure loses recently acquired locks, which other clients can then acquire",
                 f"{_ENABLE_FSYNC}\nor, {guard}",
             )
+
+
+def _is_creating_aof(server: Facts) -> bool:
+    """Return whether the first AOF rewrite is running or scheduled. Later ones replace a complete file."""
+    is_rewriting = server.info.get("aof_rewrite_in_progress") or server.info.get("aof_rewrite_scheduled")
+    return bool(is_rewriting) and not server.info.get("aof_base_size")
 
 
 class _Clock(NamedTuple):
@@ -417,7 +432,7 @@ def _check_test_lock(deployment: Deployment) -> Iterator[Finding]:
 def _test_lock_remedy(reply: str) -> str:
     if any(text in reply for text in _DENIAL_TEXTS):
         return "check the user's ACL permissions; if the user is restricted to a key pattern, pass a matching --name"
-    return "check that the server accepts writes and replies within your timeouts"
+    return "check that the URL points to a master that has free memory and replies within your timeouts"
 
 
 def _check_tls(deployment: Deployment) -> Iterator[Finding]:
