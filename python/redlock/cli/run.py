@@ -31,6 +31,8 @@ NOT_FOUND = 127
 
 # A lease is reported lost up to 6% of its TTL before `max_hold` elapses: 1% for drift and 5% as notice (src/lease.rs).
 _EARLY_LOSS = 0.07
+# Seconds after --max-hold at which the watchdog terminates the child, in case this process is stopped.
+_WATCHDOG_DELAY = 0.5
 
 
 class _Exit(NamedTuple):
@@ -215,9 +217,11 @@ def _supervise(
                 watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
                 child.suspend_parent()
             if lease.lost.is_set() or now() >= stop_at:
-                kill_at = _begin_termination(out, child, options, watchdog, stop_at)
+                # After a pause, a full --kill-after from now would outlast a lease that is still held.
+                kill_at = (now() if lease.lost else stop_at) + options.kill_after
+                _begin_termination(out, child, options, watchdog, kill_at)
             else:
-                watchdog.watch(child.group, now() + lease.remaining)
+                watchdog.watch(child.group, min(now() + lease.remaining, stop_at + _WATCHDOG_DELAY))
 
         if kill_at is not None and now() >= kill_at:
             child.send_signal(signal.SIGKILL)
@@ -228,6 +232,8 @@ def _supervise(
             child.forward_signal(number)
         child.reap()
 
+    if kill_at is None and now() >= stop_at + _WATCHDOG_DELAY:  # the watchdog has terminated the child
+        kill_at = stop_at + options.kill_after
     if kill_at is not None:
         _wait_for_group(child, signals, kill_at)
         _warn_if_unkillable(out, child, options.name)
@@ -236,15 +242,12 @@ def _supervise(
 
 
 def _begin_termination(
-    out: Output, child: Child, options: argparse.Namespace, watchdog: Watchdog, stop_at: float
-) -> float:
-    """Tell the child to terminate, and return the time at which it must be killed."""
+    out: Output, child: Child, options: argparse.Namespace, watchdog: Watchdog, kill_at: float
+) -> None:
+    """Tell the child to terminate. The caller must kill the child at ``kill_at``."""
     terminate(child.group, options.kill_after)
-    # If this process was paused past `stop_at`, a full --kill-after from now would outlast the lease.
-    kill_at: float = min(now(), stop_at) + options.kill_after
     watchdog.watch(child.group, kill_at + 1)  # in case this process is stopped before then
     _warn_if_unkillable(out, child, options.name)
-    return kill_at
 
 
 def _time_until_next_check(lease: Lease, stop_at: float, kill_at: float | None) -> float:
