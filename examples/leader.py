@@ -28,6 +28,7 @@ def stop(*_):
 
 
 def main():
+    signal.signal(signal.SIGINT, stop)
     signal.signal(signal.SIGTERM, stop)
     while not stopping.is_set():
         try:

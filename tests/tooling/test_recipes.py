@@ -161,7 +161,7 @@ def test_stalled_celery_task_does_not_overlap_duplicate(server, tmp_path, pool):
     with celery.Celery(broker=server.url) as app, running(tmp_path, *worker):
         app.send_task("shop.charge_order", (7,))
         wait_for_event(server, "begun")
-        app.send_task("shop.charge_order", (7,))
+        app.send_task("shop.charge_order", (7,), time_limit=LONG)
         if pool == "prefork":
             second = wait_for_event(server, "begun")
             server.admin.set("enough", 1)
