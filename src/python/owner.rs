@@ -53,16 +53,16 @@ pub(super) enum Topic {
     ReadLock(isize),
 }
 
-/// The key of an entry in a [`Record`]. The entries of a topic sort next to each other, oldest first.
+/// Identifies an entry in a [`Record`]. The entries of a topic sort next to each other, oldest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Key {
+struct EntryId {
     topic: Topic,
     owner_number: u64,
 }
 
 impl Topic {
-    const fn key(self, owner_number: u64) -> Key {
-        Key { topic: self, owner_number }
+    const fn entry_id(self, owner_number: u64) -> EntryId {
+        EntryId { topic: self, owner_number }
     }
 }
 
@@ -71,9 +71,9 @@ impl Topic {
 #[pyclass(frozen, module = "redlock._redlock")]
 #[derive(Clone, Default)]
 pub(super) struct Record {
-    entries: RedBlackTreeMapSync<Key, Arc<Owner>>,
+    entries: RedBlackTreeMapSync<EntryId, Arc<Owner>>,
     /// Where the last sweep stopped.
-    sweep_cursor: Option<Key>,
+    sweep_cursor: Option<EntryId>,
 }
 
 #[pymethods]
@@ -101,14 +101,14 @@ impl Record {
 
     /// Returns the owners recorded under `topic`, oldest first.
     pub(super) fn owners(&self, topic: Topic) -> impl DoubleEndedIterator<Item = &Arc<Owner>> {
-        self.entries.range(topic.key(0)..=topic.key(u64::MAX)).map(|(_, owner)| owner)
+        self.entries.range(topic.entry_id(0)..=topic.entry_id(u64::MAX)).map(|(_, owner)| owner)
     }
 
     /// Adds `owner` to the record of the current context.
     fn add(py: Python<'_>, topic: Topic, owner: &Arc<Owner>) -> PyResult<()> {
         let mut record = Self::current(py)?;
         record.sweep();
-        record.entries.insert_mut(topic.key(owner.number), Arc::clone(owner));
+        record.entries.insert_mut(topic.entry_id(owner.number), Arc::clone(owner));
         record.store(py)
     }
 
@@ -120,28 +120,28 @@ impl Record {
             let after_cursor = self.sweep_cursor.map_or(Unbounded, Excluded);
             let next = self.entries.range((after_cursor, Unbounded)).next();
             // After the last entry, wrap around to the first.
-            let Some((&key, owner)) = next.or_else(|| self.entries.first()) else { return };
-            if self.is_needed(key, owner) {
+            let Some((&id, owner)) = next.or_else(|| self.entries.first()) else { return };
+            if self.is_needed(id, owner) {
                 kept += 1;
             } else {
-                self.entries.remove_mut(&key);
+                self.entries.remove_mut(&id);
             }
-            self.sweep_cursor = Some(key);
+            self.sweep_cursor = Some(id);
         }
     }
 
     /// Returns whether an entry is for a held lease, or for the first of consecutive lost blocks of a live mutex.
-    fn is_needed(&self, key: Key, owner: &Owner) -> bool {
+    fn is_needed(&self, id: EntryId, owner: &Owner) -> bool {
         if owner.is_held() {
             return true;
         }
-        let is_of_live_mutex = matches!(key.topic, Topic::Slot(_)) && owner.slot.strong_count() > 0;
+        let is_of_live_mutex = matches!(id.topic, Topic::Slot(_)) && owner.slot.strong_count() > 0;
         if !is_of_live_mutex {
             return false;
         }
 
         // One entry is enough to hide later leases from this context.
-        let mut older_entries = self.entries.range(key.topic.key(0)..key);
+        let mut older_entries = self.entries.range(id.topic.entry_id(0)..id);
         let previous = older_entries.next_back().map(|(_, previous)| previous.as_ref());
         owner.is_exited_lost_block() && !previous.is_some_and(Owner::is_exited_lost_block)
     }
@@ -258,9 +258,9 @@ impl Owner {
     pub(super) fn unregister(&self, py: Python<'_>) -> PyResult<()> {
         self.is_held.store(false, Relaxed);
         let mut record = Record::current(py)?;
-        let mut has_changed = record.entries.remove_mut(&self.topic().key(self.number));
+        let mut has_changed = record.entries.remove_mut(&self.topic().entry_id(self.number));
         for &lock_id in self.read_lock.get().into_iter().flatten() {
-            has_changed |= record.entries.remove_mut(&Topic::ReadLock(lock_id).key(self.number));
+            has_changed |= record.entries.remove_mut(&Topic::ReadLock(lock_id).entry_id(self.number));
         }
         if has_changed { record.store(py) } else { Ok(()) }
     }
@@ -281,7 +281,7 @@ impl Owner {
     /// Returns whether this owner is the current caller. Checks the context too, because web requests share threads but
     /// not contexts.
     pub(super) fn is_current(&self, py: Python<'_>) -> PyResult<bool> {
-        let is_recorded = Record::current(py)?.entries.contains_key(&self.topic().key(self.number));
+        let is_recorded = Record::current(py)?.entries.contains_key(&self.topic().entry_id(self.number));
         Ok(is_recorded && self.runner == Runner::current(py)?)
     }
 
