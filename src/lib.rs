@@ -7,7 +7,7 @@
 //! 2. Send `SET resource value NX PX ttl` to all masters in parallel.
 //! 3. Process the replies as they arrive. The lock is acquired as soon as a majority has replied `OK`, provided that
 //!    the validity, `ttl − elapsed − drift`, is positive ([`quorum`]).
-//! 4. Otherwise, release on every master, wait, and retry with a new lock value ([`key`]). `lock()` sleeps for
+//! 4. Otherwise, release on every master, wait, and retry with a new lock value ([`lock_value`]). `lock()` sleeps for
 //!    `retry_delay` plus up to a tenth, and settles a split vote without sleeping. Other calls normally wait in a queue.
 //! 5. To release, delete the key on every master where the value is still ours ([`wire::script`]).
 //!
@@ -20,9 +20,9 @@ pub mod clock;
 pub mod engine;
 pub mod error;
 pub mod host;
-pub mod key;
 pub mod lease;
 pub mod lock_state;
+pub mod lock_value;
 pub mod master;
 pub mod net;
 pub mod os;

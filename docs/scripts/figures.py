@@ -191,7 +191,7 @@ def layers() -> Figure:
         ("src/wire", "Redis commands, reply parsing, and which servers a lock was sent to", PURE),
         ("src/net", "byte streams: sockets and TLS", HELD),
         ("src/runtime", "the executor: polls all tasks, and reports what they are waiting for", HELD),
-        ("backoff clock error key lease quorum timing", "pure logic, without I/O or threads", PURE),
+        ("backoff clock error lease lock_value quorum timing", "pure logic, without I/O or threads", PURE),
         ("os sync", "platform differences, and synchronization primitives", HELD),
     ]
     for row, (name, what, fill) in enumerate(rows):

@@ -9,7 +9,7 @@ use crate::engine::exchange::tolerate_error;
 use crate::engine::inspect::{is_key_denied, peek, read_each};
 use crate::engine::request::Stored;
 use crate::error::{Error, is_redirection};
-use crate::key;
+use crate::lock_value;
 use crate::master::Master;
 use crate::master::connection::Connection;
 use crate::wire::script::{self, BadReply, Reply};
@@ -100,7 +100,7 @@ async fn scan_batch(
     let mut found = Vec::new();
     for (name, value) in names.into_iter().zip(values) {
         match value? {
-            Ok(Some(Stored::String(value))) if key::may_be_key(&value) => found.push(name),
+            Ok(Some(Stored::String(value))) if lock_value::may_be_lock_value(&value) => found.push(name),
             Ok(_) => {}
             Err(BadReply::Rejected(error)) if is_redirection(&error) => found.push(name), // slot is migrating
             Err(BadReply::Rejected(error)) if is_key_denied(&error) => {}

@@ -78,7 +78,7 @@ impl ProcessPool {
         {
             return completion;
         }
-        self.run_operation(Some(&lock_state.key), session_wait, wake_by, operation, wait)
+        self.run_operation(Some(&lock_state.lock_value), session_wait, wake_by, operation, wait)
     }
 
     /// Runs an operation that does not wait for a lock, such as one attempt to acquire it.
@@ -86,11 +86,11 @@ impl ProcessPool {
     /// The operation normally runs on the calling thread. It falls back to the driver if active threads already use too
     /// many descriptors or connections, and exceeds those limits only if the driver is unavailable too.
     ///
-    /// `key` is the lock value that the operation is about, if any. If another thread is using the session that has
-    /// outstanding replies about that value, the call waits at most `session_wait` for the session.
+    /// `lock_value` identifies the lock that the operation is about, if any. If another thread is using the session
+    /// that has outstanding replies about that value, the call waits at most `session_wait` for the session.
     pub fn run_operation<T, E, F>(
         self: &Arc<Self>,
-        key: Option<&[u8]>,
+        lock_value: Option<&[u8]>,
         session_wait: Duration,
         wake_by: WakeBy,
         operation: impl FnOnce(SessionContext, Cancel) -> F + Clone + Send + 'static,
@@ -100,13 +100,13 @@ impl ProcessPool {
         T: Send + 'static,
         F: Future<Output = T> + Send + 'static,
     {
-        if let Some(completion) = self.run_within_limits(key, session_wait, operation.clone(), &mut wait) {
+        if let Some(completion) = self.run_within_limits(lock_value, session_wait, operation.clone(), &mut wait) {
             return completion;
         }
         if let Some(completion) = self.run_on_driver(driver::current(), wake_by, operation.clone(), &mut wait) {
             return completion;
         }
-        self.run_ignoring_limits(key, session_wait, operation, wait)
+        self.run_ignoring_limits(lock_value, session_wait, operation, wait)
     }
 
     /// Runs an operation over the driver's connections, on behalf of a session that has none.

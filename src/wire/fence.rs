@@ -144,17 +144,18 @@ pub struct Invocation<'a> {
 }
 
 impl<'a> Invocation<'a> {
-    /// Creates a call that acquires `resource` with the lock value `key`, and proposes a token.
+    /// Creates a call that acquires `resource` with `lock_value`, and proposes a token.
     #[must_use]
-    pub fn acquire(resource: &'a [u8], key: &[u8], lock_ttl_ms: u64, proposal: u64) -> Self {
-        let arguments = vec![key.to_vec(), decimal(lock_ttl_ms), decimal(proposal), decimal(ttl_ms(lock_ttl_ms))];
+    pub fn acquire(resource: &'a [u8], lock_value: &[u8], lock_ttl_ms: u64, proposal: u64) -> Self {
+        let arguments =
+            vec![lock_value.to_vec(), decimal(lock_ttl_ms), decimal(proposal), decimal(ttl_ms(lock_ttl_ms))];
         Self { script: ACQUIRE, resource, arguments }
     }
 
-    /// Creates a call that proposes `token` for `resource`, which is already held with `key`.
+    /// Creates a call that proposes `token` for `resource`, which is already held with `lock_value`.
     #[must_use]
-    pub fn bump(resource: &'a [u8], key: &[u8], lock_ttl_ms: u64, token: u64) -> Self {
-        let arguments = vec![key.to_vec(), decimal(token), decimal(ttl_ms(lock_ttl_ms))];
+    pub fn bump(resource: &'a [u8], lock_value: &[u8], lock_ttl_ms: u64, token: u64) -> Self {
+        let arguments = vec![lock_value.to_vec(), decimal(token), decimal(ttl_ms(lock_ttl_ms))];
         Self { script: BUMP, resource, arguments }
     }
 

@@ -21,8 +21,8 @@ pub enum Mode {
 impl Mode {
     /// Returns the mode encoded in a lock value, so that the value alone is enough to extend or release a lock.
     #[must_use]
-    pub fn of(key: &[u8]) -> Self {
-        if key.ends_with(shared::SUFFIX) { Self::Shared } else { Self::Exclusive }
+    pub fn of(lock_value: &[u8]) -> Self {
+        if lock_value.ends_with(shared::SUFFIX) { Self::Shared } else { Self::Exclusive }
     }
 
     /// Builds the command that acquires `resource` for `ttl_ms` milliseconds. [`script::parse_grant`] parses the reply.
@@ -30,43 +30,44 @@ impl Mode {
     /// A reader yields to a writer that has waited at least as long as `waited`. With `None`, the reader ignores
     /// waiting writers.
     #[must_use]
-    pub fn acquire(self, resource: &[u8], key: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
+    pub fn acquire(self, resource: &[u8], lock_value: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
         match self {
-            Self::Exclusive => script::set(resource, key, ttl_ms),
-            Self::Shared => Action::Join.command(resource, key, ttl_ms, waited),
+            Self::Exclusive => script::set(resource, lock_value, ttl_ms),
+            Self::Shared => Action::Join.command(resource, lock_value, ttl_ms, waited),
         }
     }
 
-    /// Builds the command that ensures that at least `ttl_ms` milliseconds remain on `resource`, if held with `key`.
-    /// [`script::parse_extension`] parses the reply.
+    /// Builds the command that ensures that at least `ttl_ms` milliseconds remain on `resource`, if held with
+    /// `lock_value`. [`script::parse_extension`] parses the reply.
     #[must_use]
-    pub fn extend(self, resource: &[u8], key: &[u8], ttl_ms: u64) -> Cmd {
+    pub fn extend(self, resource: &[u8], lock_value: &[u8], ttl_ms: u64) -> Cmd {
         match self {
-            Self::Exclusive => script::extend(resource, key, ttl_ms),
-            Self::Shared => Action::Renew.command(resource, key, ttl_ms, None),
+            Self::Exclusive => script::extend(resource, lock_value, ttl_ms),
+            Self::Shared => Action::Renew.command(resource, lock_value, ttl_ms, None),
         }
     }
 
-    /// Builds the command that checks whether `resource` is held with `key`, in which case the reply is `key`.
+    /// Builds the command that checks whether `resource` is held with `lock_value`, and then replies with that value.
     /// [`script::parse_holder`] parses the reply.
     #[must_use]
-    pub fn read(self, resource: &[u8], key: &[u8]) -> Cmd {
+    pub fn read(self, resource: &[u8], lock_value: &[u8]) -> Cmd {
         match self {
             Self::Exclusive => script::get(resource),
-            Self::Shared => Action::Read.command(resource, key, 0, None),
+            Self::Shared => Action::Read.command(resource, lock_value, 0, None),
         }
     }
 
-    /// Builds the command that releases `resource`, if held with `key`. [`script::parse_release`] parses the reply.
+    /// Builds the command that releases `resource`, if held with `lock_value`. [`script::parse_release`] parses the
+    /// reply.
     ///
     /// An exclusive lock stays locked for up to `min_hold_left_ms` more milliseconds. Returns `None` if a plain
     /// [compare-and-delete](script::CompareAndDelete) is enough, because that command depends on the master.
     #[must_use]
-    pub fn release(self, resource: &[u8], key: &[u8], min_hold_left_ms: u64) -> Option<Cmd> {
+    pub fn release(self, resource: &[u8], lock_value: &[u8], min_hold_left_ms: u64) -> Option<Cmd> {
         match self {
             Self::Exclusive if min_hold_left_ms == 0 => None,
-            Self::Exclusive => Some(script::shorten(resource, key, min_hold_left_ms)),
-            Self::Shared => Some(Action::Leave.command(resource, key, 0, None)),
+            Self::Exclusive => Some(script::shorten(resource, lock_value, min_hold_left_ms)),
+            Self::Shared => Some(Action::Leave.command(resource, lock_value, 0, None)),
         }
     }
 }

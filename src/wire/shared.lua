@@ -9,17 +9,17 @@
 -- close  Sets or refreshes the gate, unless it belongs to a writer that has waited at least as long. Replies OK or nil.
 -- open   Removes the gate if it belongs to the caller. Replies 1 or 0.
 local lock, readers, gate = KEYS[1], KEYS[2], KEYS[3]
-local action, key, ttl, waited = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
+local action, lock_value, ttl, waited = ARGV[1], ARGV[2], tonumber(ARGV[3]), tonumber(ARGV[4])
 local call, marker = redis.call, 'redlock/readers::rlshared'
 
 -- The gate stores how long its writer will have waited when the gate expires.
 local age, owner = string.match(gate and call('get', gate) or '', '^(%d+):(.*)')
 local is_gated = age and age - call('pttl', gate) >= waited
 if action == 'close' then
-    local value = string.format('%.0f:%s', waited + ttl, key)
-    return (owner == key or not is_gated) and call('set', gate, value, 'px', ARGV[3])
+    local value = string.format('%.0f:%s', waited + ttl, lock_value)
+    return (owner == lock_value or not is_gated) and call('set', gate, value, 'px', ARGV[3])
 elseif action == 'open' then
-    return owner == key and call('del', gate) or 0
+    return owner == lock_value and call('del', gate) or 0
 end
 
 local found = call('get', lock)
@@ -41,10 +41,10 @@ end
 -- The lock expires at the latest deadline, so that deadline minus the lock's TTL is the current time.
 local before = tonumber(top[#top])
 local now = before and before - call('pttl', lock) or 0
-local deadline = tonumber(call('zscore', readers, key)) or 0
+local deadline = tonumber(call('zscore', readers, lock_value)) or 0
 local is_reader = before and deadline > now
 if action == 'read' then
-    return is_reader and key
+    return is_reader and lock_value
 elseif action == 'list' then
     local list = call('zrange', readers, 0, -1, 'withscores')
     for index = 2, #list, 2 do list[index] = list[index] - now end
@@ -56,17 +56,17 @@ end
 -- Only join, renew and leave reach this point. `last` is the latest deadline after the action.
 local is_leaving = action == 'leave'
 deadline = math.max(deadline, now + ttl)
-local last = tonumber(top[top[#top - 1] == key and #top - 2 or #top]) or 0
+local last = tonumber(top[top[#top - 1] == lock_value and #top - 2 or #top]) or 0
 if not is_leaving then last = math.max(last, deadline) end
 if last > now then
     local left = string.format('%.0f', last - now)
-    if is_leaving then call('zrem', readers, key) end
+    if is_leaving then call('zrem', readers, lock_value) end
     if action == 'renew' then call('pexpire', readers, left) end
     if last ~= before then call('set', lock, marker, 'px', left) end
-    if not is_leaving then call('zadd', readers, deadline, key) end
+    if not is_leaving then call('zadd', readers, deadline, lock_value) end
     call('zremrangebyscore', readers, '-inf', now)
     call('pexpire', readers, left)
 else
     call('del', lock, readers)
 end
-return is_leaving and (is_reader and 1 or 0) or action == 'join' and {ok = 'OK'} or key
+return is_leaving and (is_reader and 1 or 0) or action == 'join' and {ok = 'OK'} or lock_value

@@ -94,11 +94,11 @@ fn withdrawn_round_is_rerun_with_new_value() {
     let mut dialog = Dialog::with(3, |request| request.retry = Retry::Count(1));
     withdraw_round(&mut dialog);
     assert_eq!(dialog.commands_on(2), ["SET", "EVAL"]);
-    let withdrawn = dialog.key.clone();
+    let withdrawn = dialog.lock_value.clone();
 
     (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
     let held = dialog.result.try_recv().unwrap().unwrap();
-    assert_ne!(held.lock_state.key, withdrawn.as_bytes());
+    assert_ne!(held.lock_state.lock_value, withdrawn.as_bytes());
 }
 
 #[test]

@@ -234,12 +234,12 @@ impl<'a> Harness<'a> {
     /// Checks that a quorum granted exactly this lock value, and that the validity is accurate.
     fn check_grant(&self, held: &Held) {
         let granted: Vec<bool> =
-            (0..self.masters).map(|master| self.world.granted(master, &held.lock_state.key)).collect();
+            (0..self.masters).map(|master| self.world.granted(master, &held.lock_state.lock_value)).collect();
         let believed: Vec<bool> = held.votes.iter().map(|vote| *vote == Ok(Grant::Granted)).collect();
         assert!(believed.iter().zip(&granted).all(|(believed, is)| *is || !believed), "{believed:?}, but {granted:?}");
         assert!(believed.into_iter().filter(|&vote| vote).count() >= majority(self.masters), "no quorum: {granted:?}");
         let left = Duration::from_millis(TTL_MS - DRIFT_MS)
-            .saturating_sub(self.world.asked_since(&held.lock_state.key))
+            .saturating_sub(self.world.asked_since(&held.lock_state.lock_value))
             .as_millis();
         assert!(held.validity_ms > 0 && u128::from(held.validity_ms) <= left, "{} of {left} ms", held.validity_ms);
     }

@@ -146,7 +146,7 @@ impl Round {
     fn begin_extension(&mut self, path: Path, setup: &Setup, held: &Held) {
         let lock_state = Arc::clone(&held.lock_state);
         let quorum = majority(setup.masters);
-        self.dialog.key = String::from_utf8(lock_state.key.clone()).unwrap();
+        self.dialog.lock_value = String::from_utf8(lock_state.lock_value.clone()).unwrap();
         self.path = path;
         self.ttl = if path == Path::Renewal { SHORT } else { LONG };
         self.start = self.dialog.harness.world.now();

@@ -98,15 +98,16 @@ impl World {
     }
 
     /// Whether a master granted the lock with this value.
-    pub(crate) fn granted(&self, master: usize, key: &[u8]) -> bool {
-        let granted = |each: &Connection| each.master == master && each.granted.iter().any(|granted| granted == key);
+    pub(crate) fn granted(&self, master: usize, lock_value: &[u8]) -> bool {
+        let granted =
+            |each: &Connection| each.master == master && each.granted.iter().any(|granted| granted == lock_value);
         self.state().connections.iter().any(granted)
     }
 
     /// Returns the time since the first `SET` with this lock value.
-    pub(crate) fn asked_since(&self, key: &[u8]) -> Duration {
+    pub(crate) fn asked_since(&self, lock_value: &[u8]) -> Duration {
         let state = self.state();
-        let asked = state.connections.iter().flat_map(|each| &each.sets).filter(|(set, _)| set == key);
+        let asked = state.connections.iter().flat_map(|each| &each.sets).filter(|(set, _)| set == lock_value);
         asked.map(|&(_, at)| state.now.since(at)).max().unwrap_or_default()
     }
 

@@ -84,11 +84,11 @@ impl Client {
     }
 
     fn release(&self, lock_state: &Arc<LockState>) {
-        let (key, lock_state) = (lock_state.key.clone(), Arc::clone(lock_state));
+        let (lock_value, lock_state) = (lock_state.lock_value.clone(), Arc::clone(lock_state));
         let work =
             |masters: SessionContext, _: Cancel| async move { release(&masters, &lock_state, Subject::Lock).await };
         let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-        let answers = finished(self.pool.current().run_ignoring_limits(Some(&key), REPLY_TIMEOUT, work, wait));
+        let answers = finished(self.pool.current().run_ignoring_limits(Some(&lock_value), REPLY_TIMEOUT, work, wait));
         assert_eq!(release::failure_reason(&answers, self.quorum), None, "{answers:?}");
     }
 }
@@ -161,10 +161,10 @@ fn renew(client: &Client) {
     thread::sleep(SHORT_TTL.duration() * 4);
     assert_eq!(lease.with(|state| state.failure_reason(BootClock.now())), None);
     assert!(client.acquire("lease", TTL, None).is_err(), "the lock should be held");
-    let (key, shared) = (lease.lock_state().key.clone(), Arc::clone(&lease));
+    let (lock_value, shared) = (lease.lock_state().lock_value.clone(), Arc::clone(&lease));
     let work = |masters: SessionContext, _: Cancel| async move { shared.release(&masters).await };
     let wait = |sources: &[_], timeout| blocking::poll(sources, timeout).map(drop);
-    finished(client.pool.current().run_ignoring_limits(Some(&key), REPLY_TIMEOUT, work, wait));
+    finished(client.pool.current().run_ignoring_limits(Some(&lock_value), REPLY_TIMEOUT, work, wait));
     let next = client.acquire("lease", TTL, None).expect("the lock should be released");
     client.release(&next.lock_state);
     println!("renewed a lease for 4 times its TTL");

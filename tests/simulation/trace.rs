@@ -17,7 +17,11 @@ impl World {
         let call = &self.history.ops[op];
         let names: Vec<_> = call.resources.iter().map(|name| name.escape_ascii().to_string()).collect();
         let role = call.role.map(|role| format!(" as {role:?}")).unwrap_or_default();
-        let value = call.keys.last().map(|key| format!(" with value {}", key.escape_ascii())).unwrap_or_default();
+        let value = call
+            .lock_values
+            .last()
+            .map(|lock_value| format!(" with value {}", lock_value.escape_ascii()))
+            .unwrap_or_default();
         format!("op {op} (client {}, worker {}) on {}{role}{value}", call.client, call.worker, names.join(" and "))
     }
 
@@ -31,7 +35,7 @@ impl World {
         let record = &self.history.leases[&op];
         let lock_state = record.lease.lock_state();
         let describe_expiry = |master: usize| {
-            let expiry = self.nodes[master].master.first_expiry(&lock_state.resources, &lock_state.key);
+            let expiry = self.nodes[master].master.first_expiry(&lock_state.resources, &lock_state.lock_value);
             format!("master {master}: {}", expiry.map_or("missing".to_owned(), format_time))
         };
         let expiries: Vec<_> = self.masters().map(describe_expiry).collect();
@@ -50,10 +54,12 @@ impl World {
                 format!("conn {conn}: master {master} -> client {client}  {packet}")
             }
             Event::Push { conn, push } => format!("conn {conn}: delayed push  {}", push.escape_ascii()),
-            Event::CheckKeyGone { key } => format!("check that {} is gone", key.escape_ascii()),
-            Event::CheckReleaseResent { key } => format!("check that {} is gone after outages", key.escape_ascii()),
+            Event::CheckKeyGone { lock_value } => format!("check that {} is gone", lock_value.escape_ascii()),
+            Event::CheckReleaseResent { lock_value } => {
+                format!("check that {} is gone after outages", lock_value.escape_ascii())
+            }
             Event::CheckKeyExpired { master, lock_id } => {
-                format!("master {master}: check expiry of {}", lock_id.key.escape_ascii())
+                format!("master {master}: check expiry of {}", lock_id.lock_value.escape_ascii())
             }
             Event::ExpireKey { master, resource } => {
                 format!("master {master}: delete {} if it has expired", resource.escape_ascii())
@@ -69,34 +75,44 @@ impl World {
     pub fn describe_effect(&self, master: usize, effect: &CommandEffect) -> String {
         let text = |bytes: &[u8]| bytes.escape_ascii().to_string();
         let text_or_nil = |value: &Option<Vec<u8>>| value.as_deref().map_or("nil".to_owned(), text);
-        let state = |resource: &Vec<u8>, key: &[u8]| {
-            let expiry = self.nodes[master].master.first_expiry(std::slice::from_ref(resource), key);
+        let state = |resource: &Vec<u8>, lock_value: &[u8]| {
+            let expiry = self.nodes[master].master.first_expiry(std::slice::from_ref(resource), lock_value);
             expiry.map_or("not stored".to_owned(), |at| format!("expires at {}", format_time(at)))
         };
         match effect {
-            CommandEffect::Set { resource, key, granted, ttl_ms } => {
-                let result = if *granted { state(resource, key) } else { "refused".to_owned() };
-                format!("set {} to {} for {ttl_ms} ms: {result}", text(resource), text(key))
+            CommandEffect::Set { resource, lock_value, granted, ttl_ms } => {
+                let result = if *granted { state(resource, lock_value) } else { "refused".to_owned() };
+                format!("set {} to {} for {ttl_ms} ms: {result}", text(resource), text(lock_value))
             }
             CommandEffect::Get { resource, value } => format!("get {}: {}", text(resource), text_or_nil(value)),
-            CommandEffect::Extended { resource, key, found, .. } => {
+            CommandEffect::Extended { resource, lock_value, found, .. } => {
                 format!(
                     "extend {} for {}: found {}, {}",
                     text(resource),
-                    text(key),
+                    text(lock_value),
                     text_or_nil(found),
-                    state(resource, key)
+                    state(resource, lock_value)
                 )
             }
-            CommandEffect::Released { resource, key, gone } => {
-                format!("release {} for {}: {}", text(resource), text(key), if *gone { "deleted" } else { "absent" })
+            CommandEffect::Released { resource, lock_value, gone } => {
+                format!(
+                    "release {} for {}: {}",
+                    text(resource),
+                    text(lock_value),
+                    if *gone { "deleted" } else { "absent" }
+                )
             }
-            CommandEffect::Shortened { resource, key, .. } => {
-                format!("release {} for {} within min_hold: {}", text(resource), text(key), state(resource, key))
+            CommandEffect::Shortened { resource, lock_value, .. } => {
+                format!(
+                    "release {} for {} within min_hold: {}",
+                    text(resource),
+                    text(lock_value),
+                    state(resource, lock_value)
+                )
             }
-            CommandEffect::Bumped { resource, key, token, accepted } => {
+            CommandEffect::Bumped { resource, lock_value, token, accepted } => {
                 let result = if *accepted { "accepted" } else { "refused" };
-                format!("second token {token} of {} for {}: {result}", text(resource), text(key))
+                format!("second token {token} of {} for {}: {result}", text(resource), text(lock_value))
             }
             CommandEffect::Rejected => "error reply".to_owned(),
             CommandEffect::Other => "other command".to_owned(),

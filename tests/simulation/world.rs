@@ -67,7 +67,7 @@ pub enum Event {
     /// The protocol library mutant stops waiting for a command's reply.
     DiscardCommand { conn: usize, command: u64 },
     /// By now, a completed operation must have left no key on reachable masters.
-    CheckKeyGone { key: Vec<u8> },
+    CheckKeyGone { lock_value: Vec<u8> },
     /// By now, a key must have expired.
     CheckKeyExpired { master: usize, lock_id: LockId },
     /// A notification that was delayed.
@@ -81,7 +81,7 @@ pub enum Event {
     /// The driver of a client continues.
     RunDriver { client: usize },
     /// By now, a release must have reached every master that has been reachable for a while.
-    CheckReleaseResent { key: Vec<u8> },
+    CheckReleaseResent { lock_value: Vec<u8> },
     /// By now, a lock must be on every master that has been reachable for a while.
     CheckBackfill { op: usize, misses: Vec<usize> },
     /// By now, the clients that waited for this lock must have left the queue.
@@ -495,14 +495,14 @@ impl World {
             Event::ResetConnections { client, master } => self.reset_all(client, master),
             Event::Resume { client } => self.resume(client),
             Event::DiscardCommand { conn, command } => self.discard_command(conn, command),
-            Event::CheckKeyGone { key } => self.check_key_gone(&key),
+            Event::CheckKeyGone { lock_value } => self.check_key_gone(&lock_value),
             Event::CheckKeyExpired { master, lock_id } => self.check_key_expired(master, &lock_id),
             Event::Push { conn, push } => self.push(conn, push),
             Event::ExpireKey { master, resource } => self.expire_key(master, &resource),
             Event::Extend { worker, op } => self.extend_if_holding(worker, op),
             Event::CallOwned { worker, op } => self.begin_ownership_check(worker, op),
             Event::RunDriver { client } => self.run_driver(client),
-            Event::CheckReleaseResent { key } => self.check_release_resent(&key),
+            Event::CheckReleaseResent { lock_value } => self.check_release_resent(&lock_value),
             Event::CheckBackfill { op, misses } => self.check_backfill(op, misses),
             Event::CheckQueueEmpty { op } => self.check_queue_empty(op),
             Event::CheckMinHold { op } => self.check_min_hold(op),

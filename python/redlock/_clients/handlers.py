@@ -54,7 +54,7 @@ class CallContext:
     def __init__(self, route: BaseRoute, operation: Operation) -> None:
         self.route: BaseRoute = route
         self.operation: Operation = operation
-        self.is_holder: bool = operation.kind != "acquire" and operation.key is not None
+        self.is_holder: bool = operation.kind != "acquire" and operation.lock_value is not None
         self.unlock_errors: list[BaseException] = []
 
         self._names: dict[bytes, object] = {}
@@ -64,8 +64,8 @@ class CallContext:
             self._names = dict(zip(encoded, originals, strict=True))
 
         self._values: dict[bytes, object] = {}
-        if operation.key is not None:
-            self.record_value(route.encode("key", operation.key), operation.key)
+        if operation.lock_value is not None:
+            self.record_value(route.encode("key", operation.lock_value), operation.lock_value)
 
     def record_value(self, encoded: bytes, original: object) -> None:
         """Record the caller's object for a lock value."""
@@ -268,14 +268,14 @@ class _CheckOwnLock(Handler[ClientCommand.Get]):
         if not callable(getattr(client, "get", None)):  # a mock without `get` expects only the release script
             return None
         name = self.context.original_name(self.command.name)
-        return client.eval(READ_SCRIPT, 1, name, self.context.operation.key)
+        return client.eval(READ_SCRIPT, 1, name, self.context.operation.lock_value)
 
     def on_reply(self, reply: object) -> object:
         if reply not in (0, 1, "0", "1", b"0", b"1"):
             return _INCONCLUSIVE
         if not _was_found(reply):
             return None
-        return self.context.route.encode("key", self.context.operation.key)
+        return self.context.route.encode("key", self.context.operation.lock_value)
 
     def on_error(self, error: Exception) -> object:
         return error if _is_outage(error) else _INCONCLUSIVE  # a mock may reject the script

@@ -21,12 +21,12 @@ def lock(route: BaseRoute, resource: Any, ttl: Milliseconds) -> Operation:
     return Operation.lock(route.manager, _encode_name(route, resource), ttl)
 
 
-def release(route: BaseRoute, resource: Any, key: Any) -> Operation:
-    """Return the operation that releases the lock with the value ``key``."""
-    has_custom_key = route.state.last_custom_key is not None
+def release(route: BaseRoute, resource: Any, lock_value: Any) -> Operation:
+    """Return the operation that releases the lock held with ``lock_value``."""
+    has_custom_value = route.state.last_custom_value is not None
     name = _encode_name(route, resource)
-    value = (key, route.encode("key", key))
-    return Operation.release(route.manager, name, value, has_custom_key)
+    value = (lock_value, route.encode("key", lock_value))
+    return Operation.release(route.manager, name, value, has_custom_value)
 
 
 def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
@@ -42,10 +42,10 @@ def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
         return None
 
 
-def extend(route: BaseRoute, resource: Any, key: Any, ttl: Milliseconds) -> Operation:
-    """Return the operation that extends the lock with the value ``key``."""
+def extend(route: BaseRoute, resource: Any, lock_value: Any, ttl: Milliseconds) -> Operation:
+    """Return the operation that extends the lock held with ``lock_value``."""
     name = _encode_name(route, resource)
-    value = (key, route.encode("key", key))
+    value = (lock_value, route.encode("key", lock_value))
     return Operation.extend(route.manager, name, value, ttl)
 
 

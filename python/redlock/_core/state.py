@@ -37,8 +37,8 @@ class ManagerState:
         encoded_prefix: The prefix as it is stored in Redis.
         server_set: The current servers and engine. ``None`` until the first call if a subclass skips ``__init__``.
         is_closed: Set by :meth:`close`, and cleared by the next call.
-        last_custom_key: The last result of an overridden ``get_unique_id``.
-        has_repeated_key: Whether the warning about a repeated lock value has been logged.
+        last_custom_value: The last result of an overridden ``get_unique_id``.
+        has_repeated_value: Whether the warning about a repeated lock value has been logged.
         failing: The servers on which the last release failed, by index or, for ``unlock_instance``, by client ``id()``.
     """
 
@@ -51,8 +51,8 @@ class ManagerState:
         self.encoded_prefix: bytes = b""
         self.server_set: ServerSet | None = None
         self.is_closed: bool = False
-        self.last_custom_key: bytes | None = None
-        self.has_repeated_key: bool = False
+        self.last_custom_value: bytes | None = None
+        self.has_repeated_value: bool = False
         self.failing: frozenset[int] = frozenset()
 
     def current_server_set(self, async_items: Sequence[Item] = ()) -> ServerSet:

@@ -10,7 +10,7 @@ from typing import Any, Literal, NamedTuple
 from redlock._core.types import digest, printable
 from redlock._redlock import SHARED_MARKER, Outcome, majority
 
-# The format of a lease's lock value. See src/key.rs.
+# The format of a lease's lock value. See src/lock_value.rs.
 _LEASE_VALUE = re.compile(
     rb"(?:(?P<owner>[^\x00-\x1f]{1,256}?):)??"
     rb"redlock/(?P<host>[\w.-]*)/(?P<pid>\d{1,10})/(?P<since_ms>\d{1,13})/"

@@ -271,9 +271,9 @@ def _warn_if_unkillable(out: Output, child: Child, name: str) -> None:
 
 
 def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
-    key = lease.key.decode()
+    lock_value = lease.key.decode()
     holders = f"{digest(lease.key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
-    environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": key, "REDLOCK_HOLDERS": holders}
+    environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": lock_value, "REDLOCK_HOLDERS": holders}
     environment.pop("REDLOCK_TOKEN", None)  # may be inherited from an enclosing `redlock run`
     if options.hide_urls:
         environment.pop("REDLOCK_URLS", None)

@@ -21,9 +21,9 @@ pub trait SessionSource: Send + Sync {
     /// Creates a session that the caller may keep indefinitely.
     fn new_session(&self) -> Session;
 
-    /// Checks out the idle session that is still waiting for a reply about the lock value `key`, if there is one. A
+    /// Checks out the idle session that is still waiting for a reply about `lock_value`, if there is one. A
     /// release sent through another session could overtake the `SET` that acquires the lock.
-    fn check_out_awaiting(&self, key: &[u8]) -> Option<Session>;
+    fn check_out_awaiting(&self, lock_value: &[u8]) -> Option<Session>;
 
     /// Returns an idle session to the pool.
     fn check_in(self: Arc<Self>, session: Session);

@@ -383,7 +383,7 @@ impl DriverThread {
                 renewal.is_active = true;
                 None
             }
-            JobKind::Release(lease) => pool.check_out_awaiting(&lease.lock_state().key),
+            JobKind::Release(lease) => pool.check_out_awaiting(&lease.lock_state().lock_value),
             JobKind::Flush(session) => session.take(),
             JobKind::Run { .. } | JobKind::EnsureRelease { .. } | JobKind::RunLater { .. } | JobKind::Repair => None,
         };

@@ -8,19 +8,19 @@ use crate::simulation::world::World;
 
 impl World {
     /// Checks that a release which `master` has just executed does not concern a held lock.
-    pub fn check_release_spares_holder(&mut self, master: usize, key: &[u8]) {
-        let Some(round) = self.history.rounds.get(key) else { return };
+    pub fn check_release_spares_holder(&mut self, master: usize, lock_value: &[u8]) {
+        let Some(round) = self.history.rounds.get(lock_value) else { return };
         let op = round.op;
-        if self.safety.held_key(op).is_some_and(|held| held == key) {
+        if self.safety.held_lock_value(op).is_some_and(|held| held == lock_value) {
             let what = format!("master {master} got a release of a held lock: {}", self.describe_lease(op));
             self.violation(Violation::ReleasedWhileHeld, &[op], &what);
         }
     }
 
     /// Checks that no master got a release of a lock before that lock was acquired.
-    pub fn check_was_never_released(&mut self, op: usize, key: &[u8]) {
+    pub fn check_was_never_released(&mut self, op: usize, lock_value: &[u8]) {
         let got_release = |&master: &usize| {
-            self.facts_of(op, key, master).iter().any(|facts| facts.released || facts.absent_on_release)
+            self.facts_of(op, lock_value, master).iter().any(|facts| facts.released || facts.absent_on_release)
         };
         if let Some(master) = self.masters().find(got_release) {
             let what = format!("op {op} acquired a lock that was already released on master {master}");

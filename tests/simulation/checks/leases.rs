@@ -122,7 +122,7 @@ impl World {
 
     /// Records that the holder is about to release its lock by its value alone.
     pub fn record_plain_release(&mut self, op: usize) {
-        self.history.ops[op].is_released_by_key = true;
+        self.history.ops[op].is_released_by_value = true;
         if self.history.leases[&op].release.is_none() {
             self.record_release_begun(op);
         }
@@ -149,7 +149,7 @@ impl World {
         let took = self.running_time(call.client, call.start);
 
         let got_lock_just_in_time = |master: usize| {
-            let facts = self.facts_of(op, &record.lease.lock_state().key, master);
+            let facts = self.facts_of(op, &record.lease.lock_state().lock_value, master);
             let was_in_flight = facts.iter().any(|facts| facts.last_granted_at >= call.start.at);
             was_in_flight && facts.iter().all(|facts| facts.granted && !facts.granted_after_release)
         };
@@ -208,7 +208,7 @@ impl World {
     /// Limit (guarantees.md): `DEL` is not tolerated.
     pub fn may_have_lost_key(&self, op: usize) -> bool {
         let lock_state = self.history.leases[&op].lease.lock_state();
-        self.was_deleted(&lock_state.resources, &lock_state.key)
+        self.was_deleted(&lock_state.resources, &lock_state.lock_value)
     }
 
     /// Checks that a release reports a loss only if the lease had expired or was deleted.
@@ -298,15 +298,15 @@ impl World {
             start: self.start_of_call(client),
             local_start: self.local_time(client),
             held_at_start: self.count_masters_with(lock_state),
-            grants_at_start: self.count_grants(op, &lock_state.key),
+            grants_at_start: self.count_grants(op, &lock_state.lock_value),
             witnesses: self.masters().filter(is_witness).collect(),
             driver_delay_before: self.total_driver_delay(client),
         }
     }
 
     /// Records that the engine wrote a command that extends a lock.
-    pub fn record_extension_written(&mut self, conn: usize, key: &[u8]) {
-        let op = self.history.rounds[key].op;
+    pub fn record_extension_written(&mut self, conn: usize, lock_value: &[u8]) {
+        let op = self.history.rounds[lock_value].op;
         if !self.history.leases[&op].is_extending {
             self.lease_record(op).is_extending = true;
             self.record_change(op);
@@ -376,7 +376,7 @@ impl World {
         });
         self.check_had_quorum(extension);
         self.check_validity(op, extension.client, extended.validity_ms, extended.expires_at);
-        self.safety.remove_holder(&extension.lock_state.key);
+        self.safety.remove_holder(&extension.lock_state.lock_value);
         self.add_holder(op, lease);
         self.check_deadline_is_covered(op);
     }
@@ -399,7 +399,7 @@ impl World {
         // Checker limit: a master that got the lock during the extension may have replied before that.
         let one_ttl_ago = self.now().saturating_sub(lease.with(|state| state.ttl()).ms * MS);
         let could_extend = |&master: &usize| {
-            let facts = self.facts_of(op, &lease.lock_state().key, master);
+            let facts = self.facts_of(op, &lease.lock_state().lock_value, master);
             let was_granted_before = facts.iter().all(|facts| facts.last_granted_at <= self.true_time(client, began));
             self.has_lock(master, lease.lock_state())
                 && was_granted_before
@@ -426,11 +426,11 @@ impl World {
         }
         self.check_duration(op, extension.client, extension.start, bound);
 
-        let key = &extension.lock_state.key;
+        let lock_value = &extension.lock_state.lock_value;
         match result {
-            ExtensionResult::Plain(Ok(extended)) => self.check_extension_replies(op, key, &extended.replies),
+            ExtensionResult::Plain(Ok(extended)) => self.check_extension_replies(op, lock_value, &extended.replies),
             ExtensionResult::Plain(Err(replies)) => {
-                self.check_extension_replies(op, key, replies);
+                self.check_extension_replies(op, lock_value, replies);
                 let without_lock =
                     replies.iter().filter(|reply| matches!(reply, Ok(Extension::Taken | Extension::Absent)));
                 if !self.rules_out_quorum(without_lock.count()) {
@@ -491,7 +491,7 @@ impl World {
         let call = &self.history.ops[op];
         let masters = self.count_masters_with(self.history.leases[&op].lease.lock_state());
         // Limit (`Redlock.unlock`): a release by value ignores `min_hold`.
-        if masters < self.quorum() && !call.is_released_by_key && !self.may_have_lost_key(op) {
+        if masters < self.quorum() && !call.is_released_by_value && !self.may_have_lost_key(op) {
             self.violation(Violation::MinHoldIgnored, &[op], &format!("op {op}: {masters} masters have the lock"));
         }
     }
@@ -503,7 +503,7 @@ impl World {
         if remaining > Duration::ZERO {
             self.violation(Violation::MaxHoldExceeded, &[op], &format!("op {op}: {remaining:?} are left of its lease"));
         }
-        let key = self.history.leases[&op].lease.lock_state().key.clone();
-        self.schedule_in(self.lease_bound() + self.plan.time_to_deliver(), Event::CheckKeyGone { key });
+        let lock_value = self.history.leases[&op].lease.lock_state().lock_value.clone();
+        self.schedule_in(self.lease_bound() + self.plan.time_to_deliver(), Event::CheckKeyGone { lock_value });
     }
 }

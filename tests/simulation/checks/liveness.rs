@@ -85,11 +85,11 @@ impl World {
             let mut has_winner = false;
             let mut has_slow_caller = false;
             for (op, call) in self.history.ops.iter().enumerate().filter(|(_, call)| call.wait.start == began) {
-                let last_key = call.keys.last().unwrap();
-                let got_late_grant = self.count_grants(op, last_key) > 0 && !call.saw_grant;
-                let ran_out_of_rounds = call.keys.len() as u64 >= MAX_ROUNDS_PER_ATTEMPT;
+                let last_lock_value = call.lock_values.last().unwrap();
+                let got_late_grant = self.count_grants(op, last_lock_value) > 0 && !call.saw_grant;
+                let ran_out_of_rounds = call.lock_values.len() as u64 >= MAX_ROUNDS_PER_ATTEMPT;
                 has_slow_caller |= got_late_grant || ran_out_of_rounds;
-                has_winner |= self.history.rounds[last_key].is_acquired;
+                has_winner |= self.history.rounds[last_lock_value].is_acquired;
             }
 
             self.stats.races += 1;
@@ -117,11 +117,12 @@ impl World {
         let elapsed = Duration::from_nanos(self.clients[call.client].clock.monotonic() - call.start.monotonic);
         let has_timed_out = matches!(call.retry, Retry::Until(timeout) if elapsed >= timeout.max(REPLY_TIMEOUT));
         let is_result_expected =
-            if driver_delay > 0 { is_acquired || has_timed_out } else { is_acquired && call.keys.len() == 1 };
+            if driver_delay > 0 { is_acquired || has_timed_out } else { is_acquired && call.lock_values.len() == 1 };
 
         let took = (self.now() - call.start.at).saturating_sub(driver_delay);
         if !is_result_expected || took > self.uncontended_bound(op) {
-            let what = format!("op {op}: acquired {is_acquired}, {} rounds, {} µs", call.keys.len(), took / 1000);
+            let what =
+                format!("op {op}: acquired {is_acquired}, {} rounds, {} µs", call.lock_values.len(), took / 1000);
             self.violation(Violation::SlowUncontendedAcquire, &[op], &what);
         }
     }

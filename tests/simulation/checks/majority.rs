@@ -61,14 +61,18 @@ impl World {
         // Limit (runtime.md): a hung master can make a contended call time out.
         let has_timeout = matches!(call.retry, Retry::Until(_));
         // The call need not have waited for a refusal.
-        let has_refused = |key, master| self.facts_of(op, key, master).iter().any(|facts| facts.refused);
+        let has_refused = |lock_value, master| self.facts_of(op, lock_value, master).iter().any(|facts| facts.refused);
         let was_refused = votes.contains(&Ok(Grant::Refused))
-            || call.keys.last().is_some_and(|key| self.masters().any(|master| has_refused(key, master)));
+            || call
+                .lock_values
+                .last()
+                .is_some_and(|lock_value| self.masters().any(|master| has_refused(lock_value, master)));
         let is_contended = call.is_contended && (was_refused || has_timeout);
         // Limit (timeouts.md): no attempt waits for more than half the TTL.
         let had_time = self.plan.ttl_covers_latency(call.ttl_ms);
         // Limit (guarantees.md): `DEL` is not a tolerated fault.
-        let was_deleted = call.keys.last().is_some_and(|key| self.was_deleted(&call.resources, key));
+        let was_deleted =
+            call.lock_values.last().is_some_and(|lock_value| self.was_deleted(&call.resources, lock_value));
         if !is_contended && !call.is_cancelled && had_time && !was_deleted {
             // Limit (runtime.md): a refused attempt does not wait for a failed master, so a recovery can go
             // unnoticed. The same is true of a last attempt that the timeout cuts short.
@@ -99,11 +103,11 @@ impl World {
     /// Checks that `owned()` did not report an outage although a majority was available since the call `began`.
     pub fn check_owned_succeeds(&mut self, op: usize, began: Nanos) {
         // Limit (runtime.md): `owned()` needs a majority that has the key.
-        let Some(key) = self.safety.held_key(op) else { return };
+        let Some(lock_value) = self.safety.held_lock_value(op) else { return };
         let lock_state = self.history.leases[&op].lease.lock_state();
         let had_lock = |&master: &usize| {
             self.has_lock(master, lock_state)
-                && self.facts_of(op, key, master).iter().all(|facts| facts.last_granted_at < began)
+                && self.facts_of(op, lock_value, master).iter().all(|facts| facts.last_granted_at < began)
         };
         let masters: Vec<_> = self.masters().filter(had_lock).collect();
         self.check_call_lacked_majority(op, &masters, began, UNNOTICED, "owned() reported an outage");
@@ -158,9 +162,9 @@ impl World {
     ///
     /// Limit (runtime.md): a master does not count for a lock while it has another client's key.
     fn masters_without_rival_key(&self, op: usize, since: Nanos) -> Vec<usize> {
-        let key = &self.history.leases[&op].lease.lock_state().key;
+        let lock_value = &self.history.leases[&op].lease.lock_state().lock_value;
         let is_free =
-            |&master: &usize| self.facts_of(op, key, master).iter().all(|facts| facts.last_blocked_at < since);
+            |&master: &usize| self.facts_of(op, lock_value, master).iter().all(|facts| facts.last_blocked_at < since);
         self.masters().filter(is_free).collect()
     }
 }

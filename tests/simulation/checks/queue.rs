@@ -80,8 +80,8 @@ impl World {
             let delays = 2 * waited / self.plan.retry_delay; // jitter may halve each delay
             delays + ROUNDS_PER_CHANGE * (call.changes + 1)
         };
-        if call.keys.len() as u64 > allowed {
-            let what = format!("op {op}: {} rounds, {} changes of the lock", call.keys.len(), call.changes);
+        if call.lock_values.len() as u64 > allowed {
+            let what = format!("op {op}: {} rounds, {} changes of the lock", call.lock_values.len(), call.changes);
             self.violation(Violation::RetryStorm, &[op], &what);
         }
     }
@@ -232,7 +232,7 @@ impl World {
     pub fn check_no_writer_bypassed(&mut self, op: usize) {
         let reader = &self.history.ops[op];
         // Checker limit: a reader with several rounds may have been waiting before the writer.
-        if reader.role != Some(Role::Reader) || reader.keys.len() > 1 || !self.is_everyone_prompt(reader) {
+        if reader.role != Some(Role::Reader) || reader.lock_values.len() > 1 || !self.is_everyone_prompt(reader) {
             return;
         }
         let mut time_to_close_gate = self.plan.time_to_queue() + MAX_PUSH_DELAY;
@@ -281,9 +281,9 @@ impl World {
     ///
     /// Limit (how-it-works.md): a call whose attempt fails although the lock is free leaves the queue for a retry delay.
     fn backs_off_after_refused_token(&self, op: &Op) -> bool {
-        op.keys
-            .last()
-            .is_some_and(|key| self.history.rounds[key].has_refused_token && self.was_deleted(&op.resources, key))
+        op.lock_values.last().is_some_and(|lock_value| {
+            self.history.rounds[lock_value].has_refused_token && self.was_deleted(&op.resources, lock_value)
+        })
     }
 
     /// Whether a call never queues, or is so close to its timeout that it may have left the queue.

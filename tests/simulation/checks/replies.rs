@@ -11,23 +11,23 @@ use crate::simulation::checks::history::Facts;
 use crate::simulation::world::World;
 
 impl World {
-    pub fn check_votes(&mut self, op: usize, key: &[u8], votes: &[Vote]) {
-        self.check_replies(op, key, votes, |vote, facts| match vote {
+    pub fn check_votes(&mut self, op: usize, lock_value: &[u8], votes: &[Vote]) {
+        self.check_replies(op, lock_value, votes, |vote, facts| match vote {
             Grant::Granted => facts.iter().all(|facts| facts.granted),
             Grant::Refused => facts.iter().any(|facts| facts.refused),
         });
     }
 
-    pub fn check_extension_replies(&mut self, op: usize, key: &[u8], replies: &[ExtendReply]) {
-        self.check_replies(op, key, replies, |reply, facts| match reply {
+    pub fn check_extension_replies(&mut self, op: usize, lock_value: &[u8], replies: &[ExtendReply]) {
+        self.check_replies(op, lock_value, replies, |reply, facts| match reply {
             Extension::Extended => facts.iter().all(|facts| facts.extended),
             Extension::Taken => facts.iter().any(|facts| facts.taken_on_extend),
             Extension::Absent => facts.iter().any(|facts| facts.absent_on_extend),
         });
     }
 
-    pub fn check_release_replies(&mut self, op: usize, key: &[u8], replies: &[ReleaseReply]) {
-        self.check_replies(op, key, replies, |reply, facts| match reply {
+    pub fn check_release_replies(&mut self, op: usize, lock_value: &[u8], replies: &[ReleaseReply]) {
+        self.check_replies(op, lock_value, replies, |reply, facts| match reply {
             Release::Released => facts.iter().all(|facts| facts.released),
             Release::Absent => facts.iter().any(|facts| facts.absent_on_release),
         });
@@ -37,12 +37,12 @@ impl World {
     fn check_replies<T: std::fmt::Debug>(
         &mut self,
         op: usize,
-        key: &[u8],
+        lock_value: &[u8],
         replies: &[Result<T, Error>],
         matches: impl Fn(&T, &[Facts]) -> bool,
     ) {
         for (master, reply) in replies.iter().enumerate() {
-            let facts = self.facts_of(op, key, master);
+            let facts = self.facts_of(op, lock_value, master);
             let is_correct = match reply {
                 Ok(reply) => matches(reply, &facts),
                 // Simulated masters never send a reply of the wrong type, so it must belong to another command.

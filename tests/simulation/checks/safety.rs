@@ -66,7 +66,7 @@ struct Holder {
     op: usize,
     is_reader: bool,
     resources: Vec<Vec<u8>>,
-    key: Vec<u8>,
+    lock_value: Vec<u8>,
     lease: Arc<SharedLease>,
     /// Until when a quorum has the lock, if no master changes. Reset by [`Safety::recheck_quorums`].
     on_quorum_until: Nanos,
@@ -81,13 +81,13 @@ impl Holder {
 
 impl Safety {
     /// Returns the lock value of `op`, if its caller is a holder.
-    pub fn held_key(&self, op: usize) -> Option<&Vec<u8>> {
-        self.holders.iter().find(|holder| holder.op == op).map(|holder| &holder.key)
+    pub fn held_lock_value(&self, op: usize) -> Option<&Vec<u8>> {
+        self.holders.iter().find(|holder| holder.op == op).map(|holder| &holder.lock_value)
     }
 
-    pub fn remove_holder(&mut self, key: &[u8]) {
-        self.holders.retain(|holder| holder.key != key);
-        self.expired.retain(|holder| holder.key != key);
+    pub fn remove_holder(&mut self, lock_value: &[u8]) {
+        self.holders.retain(|holder| holder.lock_value != lock_value);
+        self.expired.retain(|holder| holder.lock_value != lock_value);
     }
 
     /// Must be called whenever a master executes a command or suffers a fault.
@@ -113,11 +113,11 @@ impl World {
             op,
             is_reader: call.is_reader(),
             resources: call.resources.clone(),
-            key: lease.lock_state().key.clone(),
+            lock_value: lease.lock_state().lock_value.clone(),
             lease: Arc::clone(lease),
             on_quorum_until: 0,
         };
-        if !self.was_deleted(&holder.resources, &holder.key) {
+        if !self.was_deleted(&holder.resources, &holder.lock_value) {
             self.check_mutual_exclusion(&holder);
             self.safety.holders.push(holder);
         }
@@ -194,25 +194,28 @@ impl World {
 
     /// Returns until when a quorum has a holder's lock if no master changes, or `None` if no quorum has it now.
     fn quorum_expiry(&self, holder: &Holder) -> Option<Nanos> {
-        let mut expiries: Vec<_> =
-            self.nodes.iter().filter_map(|node| node.master.first_expiry(&holder.resources, &holder.key)).collect();
+        let mut expiries: Vec<_> = self
+            .nodes
+            .iter()
+            .filter_map(|node| node.master.first_expiry(&holder.resources, &holder.lock_value))
+            .collect();
         expiries.sort_unstable();
         expiries.into_iter().nth_back(self.quorum() - 1)
     }
 
     /// Checks that a caller gets a fencing token if it asked for one, that the token exceeds all earlier ones, and that
     /// a quorum has stored it.
-    pub fn check_token(&mut self, op: usize, key: &[u8], token: Option<Token>) {
+    pub fn check_token(&mut self, op: usize, lock_value: &[u8], token: Option<Token>) {
         let resources = self.history.ops[op].resources.clone();
         let earlier = resources.iter().filter_map(|resource| self.safety.greatest_tokens.get(resource));
         let previous = earlier.max().copied().unwrap_or(0);
-        let is_stale = token.is_some_and(|token| token.number <= previous) && !self.was_deleted(&resources, key);
+        let is_stale = token.is_some_and(|token| token.number <= previous) && !self.was_deleted(&resources, lock_value);
         if is_stale || token.is_some() != self.history.ops[op].is_fenced {
             self.violation(Violation::TokenOrder, &[op], &format!("op {op}: {token:?} after {previous}"));
         }
 
         let Some(token) = token else { return };
-        self.check_token_is_stored(op, key, token.number);
+        self.check_token_is_stored(op, lock_value, token.number);
         for resource in resources {
             let greatest = self.safety.greatest_tokens.entry(resource).or_default();
             *greatest = token.number.max(*greatest);
@@ -220,13 +223,13 @@ impl World {
     }
 
     /// Checks that a quorum has stored `token` for every resource, as proposed with this lock value. Nothing is exempt.
-    fn check_token_is_stored(&mut self, op: usize, key: &[u8], token: u64) {
+    fn check_token_is_stored(&mut self, op: usize, lock_value: &[u8], token: u64) {
         let has_stored = |&master: &usize| {
             let accepted = &self.nodes[master].master.accepted_tokens;
             self.history.ops[op]
                 .resources
                 .iter()
-                .all(|resource| accepted.contains(&(LockId::new(resource, key), token)))
+                .all(|resource| accepted.contains(&(LockId::new(resource, lock_value), token)))
         };
         let masters: Vec<_> = self.masters().filter(has_stored).collect();
         if masters.len() < self.quorum() {
@@ -252,7 +255,7 @@ impl World {
     /// Checker limit: a `SET` that was still in flight counts too, because it may have preceded the extension.
     pub fn check_had_quorum(&mut self, extension: &ExtensionRecord) {
         let ExtensionRecord { op, held_at_start, .. } = *extension;
-        let arrived = self.count_grants(op, &extension.lock_state.key) - extension.grants_at_start;
+        let arrived = self.count_grants(op, &extension.lock_state.lock_value) - extension.grants_at_start;
         if held_at_start + arrived < self.quorum() {
             self.violation(
                 Violation::Revived,
@@ -263,8 +266,8 @@ impl World {
     }
 
     /// Returns whether an operator has deleted one of `resources` since the round with this lock value began.
-    pub fn was_deleted(&self, resources: &[Vec<u8>], key: &[u8]) -> bool {
+    pub fn was_deleted(&self, resources: &[Vec<u8>], lock_value: &[u8]) -> bool {
         let deleted_at = resources.iter().filter_map(|resource| self.safety.deleted_at.get(resource)).max();
-        deleted_at.is_some_and(|&deleted_at| self.history.rounds[key].began <= deleted_at)
+        deleted_at.is_some_and(|&deleted_at| self.history.rounds[lock_value].began <= deleted_at)
     }
 }

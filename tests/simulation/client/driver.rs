@@ -187,7 +187,7 @@ impl World {
     pub fn draw_abandons(&mut self, hold: &Hold) -> bool {
         let slot = &self.slots[self.history.ops[hold.op].session];
         let is_loop = self.clients[slot.client].plan.sharing == Sharing::Loop;
-        let loop_awaits_reply = is_loop && slot.session.awaits(Some(&hold.lease.lock_state().key));
+        let loop_awaits_reply = is_loop && slot.session.awaits(Some(&hold.lease.lock_state().lock_value));
         self.leases.random.random_bool(self.leases.workload.abandons) && !loop_awaits_reply
     }
 
@@ -195,9 +195,9 @@ impl World {
     pub fn abandon(&mut self, worker: usize, hold: &Hold) {
         let op = hold.op;
         let client = self.workers[worker].client;
-        let key = &hold.lease.lock_state().key;
+        let lock_value = &hold.lease.lock_state().lock_value;
         self.log(|| format!("worker {worker} abandons, op {op}"));
-        self.safety.remove_holder(key);
+        self.safety.remove_holder(lock_value);
         let needs_release = hold.lease.with(|state| state.begin_release(self.local_time(client)));
         self.record_unlocking(op, self.lease_bound() + self.max_driver_delay());
         if !needs_release {
@@ -205,7 +205,7 @@ impl World {
         }
 
         self.record_abandoned(op);
-        self.offer_session_to_driver(worker, key);
+        self.offer_session_to_driver(worker, lock_value);
         let delay = self.draw_driver_delay();
         self.submit_job(client, Job::Release { op }, delay);
     }
@@ -344,9 +344,9 @@ impl World {
 
     /// Like the real thread, borrows the idle session with an unanswered `SET` of the lock, or else uses its own.
     fn session_for_release(&mut self, client: usize, op: usize) -> usize {
-        let key = self.history.leases[&op].lease.lock_state().key.clone();
-        self.offer_session_to_driver(self.history.ops[op].worker, &key);
-        let awaits = |&session: &usize| self.slots[session].session.awaits(Some(&key));
+        let lock_value = self.history.leases[&op].lease.lock_state().lock_value.clone();
+        self.offer_session_to_driver(self.history.ops[op].worker, &lock_value);
+        let awaits = |&session: &usize| self.slots[session].session.awaits(Some(&lock_value));
         let Some(index) = self.clients[client].idle.iter().position(awaits) else {
             return self.driver_session(client);
         };
@@ -356,10 +356,11 @@ impl World {
     }
 
     /// Moves a worker's own session to the idle ones, if it has an unanswered `SET` with this lock value.
-    fn offer_session_to_driver(&mut self, worker: usize, key: &[u8]) {
+    fn offer_session_to_driver(&mut self, worker: usize, lock_value: &[u8]) {
         let Worker { client, session: Some(session), .. } = self.workers[worker] else { return };
         let slot = &self.slots[session];
-        if self.clients[client].plan.sharing == Sharing::Own && !slot.is_driven && slot.session.awaits(Some(key)) {
+        if self.clients[client].plan.sharing == Sharing::Own && !slot.is_driven && slot.session.awaits(Some(lock_value))
+        {
             self.workers[worker].session = None;
             self.clients[client].idle.push(session);
         }

@@ -198,7 +198,7 @@ impl World {
         let needs_same_session = self.clients[slot.client].plan.sharing == Sharing::Own;
         let may_backfill = hold.is_plain && pending.record.valid_until.is_some();
         // The pool makes a thread wait for the session that has an unanswered `SET` of its lock.
-        let has_unanswered_set = slot.session.awaits(Some(&hold.lease.lock_state().key));
+        let has_unanswered_set = slot.session.awaits(Some(&hold.lease.lock_state().lock_value));
         needs_same_session || pending.blocked > 0 || may_backfill || has_unanswered_set
     }
 
@@ -221,7 +221,7 @@ impl World {
         let session = if is_by_other {
             self.check_out_spare_session(hold.extender)
         } else {
-            self.check_out_session(worker, Some(&lease.lock_state().key))
+            self.check_out_session(worker, Some(&lease.lock_state().lock_value))
         };
         let ttl = self.draw_ttl(&lease);
         // A lost lease stays lost. If the lock was later extended by value, only that value remains.
@@ -331,7 +331,7 @@ async fn extend_lease(context: SessionContext, lease: Arc<SharedLease>, ttl: Ttl
 pub fn by_value(lock_state: &LockState) -> Arc<LockState> {
     Arc::new(LockState::from_value(
         lock_state.resources.clone(),
-        lock_state.key.clone(),
+        lock_state.lock_value.clone(),
         Arc::clone(&lock_state.script),
     ))
 }

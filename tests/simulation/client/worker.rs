@@ -95,8 +95,8 @@ impl Idle for IdleOf<'_> {
         self.world.clients[self.client].idle.len()
     }
 
-    fn awaits(&self, index: usize, key: Option<&[u8]>) -> bool {
-        self.world.slots[self.slot(index)].session.awaits(key)
+    fn awaits(&self, index: usize, lock_value: Option<&[u8]>) -> bool {
+        self.world.slots[self.slot(index)].session.awaits(lock_value)
     }
 
     fn drain_session(&mut self, index: usize) {
@@ -272,12 +272,12 @@ impl World {
         let op = hold.op;
         let client = self.workers[worker].client;
         let lease = Arc::clone(&hold.lease);
-        self.safety.remove_holder(&lease.lock_state().key);
+        self.safety.remove_holder(&lease.lock_state().lock_value);
         let is_by_other_client = self.plan.scenario == Scenario::ReleaseByOthers;
         let session = if is_by_other_client {
             self.driver_session((client + 1) % self.clients.len())
         } else {
-            self.check_out_session(worker, Some(&lease.lock_state().key))
+            self.check_out_session(worker, Some(&lease.lock_state().lock_value))
         };
 
         self.record_unlocking(op, if hold.is_plain { self.plan.release_bound() } else { self.lease_bound() });
@@ -317,10 +317,10 @@ impl World {
     }
 
     /// Like the blocking host, this first reads what has arrived since the last operation.
-    pub fn check_out_session(&mut self, worker: usize, key: Option<&[u8]>) -> usize {
+    pub fn check_out_session(&mut self, worker: usize, lock_value: Option<&[u8]>) -> usize {
         let Worker { client, session, .. } = self.workers[worker];
         let session =
-            session.or_else(|| self.take_idle_session(client, key)).unwrap_or_else(|| self.new_session(client));
+            session.or_else(|| self.take_idle_session(client, lock_value)).unwrap_or_else(|| self.new_session(client));
         if self.clients[client].plan.sharing == Sharing::Own {
             self.workers[worker].session = Some(session);
         }
@@ -347,8 +347,8 @@ impl World {
         }
     }
 
-    fn take_idle_session(&mut self, client: usize, key: Option<&[u8]>) -> Option<usize> {
-        let index = pool::choose(&mut IdleOf { world: self, client }, key)?;
+    fn take_idle_session(&mut self, client: usize, lock_value: Option<&[u8]>) -> Option<usize> {
+        let index = pool::choose(&mut IdleOf { world: self, client }, lock_value)?;
         Some(self.clients[client].idle.remove(index))
     }
 

@@ -38,17 +38,19 @@ impl Script {
 struct FenceCall<'a> {
     lock: &'a [u8],
     fence: &'a [u8],
-    key: &'a [u8],
+    lock_value: &'a [u8],
 }
 
 impl Master {
     /// Runs a fencing script.
     pub fn run_fence_script(&mut self, script: Script, words: &[&[u8]]) -> (Vec<u8>, CommandEffect) {
         match *words {
-            [lock, fence, key, ttl_ms, token, _] if script.acquires => {
-                self.acquire(script, &FenceCall { lock, fence, key }, number(ttl_ms), number(token))
+            [lock, fence, lock_value, ttl_ms, token, _] if script.acquires => {
+                self.acquire(script, &FenceCall { lock, fence, lock_value }, number(ttl_ms), number(token))
             }
-            [lock, fence, key, token, _] => self.bump(script, &FenceCall { lock, fence, key }, number(token)),
+            [lock, fence, lock_value, token, _] => {
+                self.bump(script, &FenceCall { lock, fence, lock_value }, number(token))
+            }
             _ => panic!("a fencing script called with {} arguments", words.len()),
         }
     }
@@ -56,9 +58,12 @@ impl Master {
     fn acquire(&mut self, script: Script, call: &FenceCall<'_>, ttl_ms: u64, token: u64) -> (Vec<u8>, CommandEffect) {
         let (floor, greatest) = self.fences(call.fence);
         let resource = call.lock.to_vec();
-        let key = call.key.to_vec();
-        if self.value(call.lock).is_some_and(|owner| owner != call.key) {
-            return (reply(false, false, greatest), CommandEffect::Set { resource, key, granted: false, ttl_ms });
+        let lock_value = call.lock_value.to_vec();
+        if self.value(call.lock).is_some_and(|owner| owner != call.lock_value) {
+            return (
+                reply(false, false, greatest),
+                CommandEffect::Set { resource, lock_value, granted: false, ttl_ms },
+            );
         }
         if self.is_out_of_memory {
             return (OOM.to_vec(), CommandEffect::Rejected);
@@ -69,25 +74,30 @@ impl Master {
             self.store_token(call, token);
         }
         let ttl_ms = self.ttl_ms(call.lock).unwrap_or_default().max(ttl_ms);
-        self.store(call.lock, call.key, ttl_ms);
+        self.store(call.lock, call.lock_value, ttl_ms);
         let greatest = if accepted { token } else { greatest };
-        (reply(true, accepted, greatest), CommandEffect::Set { resource, key, granted: true, ttl_ms })
+        (reply(true, accepted, greatest), CommandEffect::Set { resource, lock_value, granted: true, ttl_ms })
     }
 
     fn bump(&mut self, script: Script, call: &FenceCall<'_>, token: u64) -> (Vec<u8>, CommandEffect) {
         let (floor, greatest) = self.fences(call.fence);
-        let is_held = self.value(call.lock) == Some(call.key);
+        let is_held = self.value(call.lock) == Some(call.lock_value);
         let accepted = is_held && script.accepts(token, floor);
         if accepted {
             self.store_token(call, token);
         }
-        let effect = CommandEffect::Bumped { resource: call.lock.to_vec(), key: call.key.to_vec(), token, accepted };
+        let effect = CommandEffect::Bumped {
+            resource: call.lock.to_vec(),
+            lock_value: call.lock_value.to_vec(),
+            token,
+            accepted,
+        };
         (reply(is_held, accepted, if accepted { token } else { greatest }), effect)
     }
 
     fn store_token(&mut self, call: &FenceCall<'_>, token: u64) {
         self.store(call.fence, token.to_string().as_bytes(), u64::MAX / 2);
-        self.accepted_tokens.insert((LockId::new(call.lock, call.key), token));
+        self.accepted_tokens.insert((LockId::new(call.lock, call.lock_value), token));
     }
 
     /// Returns the number that a token must exceed, and the greatest token seen.

@@ -45,17 +45,17 @@ impl Kind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandEffect {
     /// `SET NX`, or the script that does the same with a token: whether the key was set, and for how many milliseconds.
-    Set { resource: Vec<u8>, key: Vec<u8>, granted: bool, ttl_ms: u64 },
+    Set { resource: Vec<u8>, lock_value: Vec<u8>, granted: bool, ttl_ms: u64 },
     /// `GET`: the value that was there.
     Get { resource: Vec<u8>, value: Option<Vec<u8>> },
     /// An extension: the lock value that was found, and the TTL in milliseconds if that value matches.
-    Extended { resource: Vec<u8>, key: Vec<u8>, found: Option<Vec<u8>>, ttl_ms: u64 },
+    Extended { resource: Vec<u8>, lock_value: Vec<u8>, found: Option<Vec<u8>>, ttl_ms: u64 },
     /// A release: whether the lock value matched and was deleted.
-    Released { resource: Vec<u8>, key: Vec<u8>, gone: bool },
+    Released { resource: Vec<u8>, lock_value: Vec<u8>, gone: bool },
     /// A release that found its lock value, and shortened the TTL to this many milliseconds.
-    Shortened { resource: Vec<u8>, key: Vec<u8>, ttl_ms: u64 },
+    Shortened { resource: Vec<u8>, lock_value: Vec<u8>, ttl_ms: u64 },
     /// The second fencing round: whether the token was accepted.
-    Bumped { resource: Vec<u8>, key: Vec<u8>, token: u64, accepted: bool },
+    Bumped { resource: Vec<u8>, lock_value: Vec<u8>, token: u64, accepted: bool },
     /// Rejected with an error.
     Rejected,
     /// Nothing that matters to a lock.
@@ -127,33 +127,33 @@ impl Master {
         self.value(resource).map(|value| value.strip_suffix(RELEASED).unwrap_or(value))
     }
 
-    /// Whether `key` holds a resource, alone or as one of its readers.
-    pub fn has(&self, resource: &[u8], key: &[u8]) -> bool {
-        self.ttl_ms_for(resource, key).is_some()
+    /// Whether `lock_value` holds a resource, alone or as one of its readers.
+    pub fn has(&self, resource: &[u8], lock_value: &[u8]) -> bool {
+        self.ttl_ms_for(resource, lock_value).is_some()
     }
 
-    /// For how many milliseconds `key` still holds a resource, if it does.
-    pub fn ttl_ms_for(&self, resource: &[u8], key: &[u8]) -> Option<u64> {
+    /// For how many milliseconds `lock_value` still holds a resource, if it does.
+    pub fn ttl_ms_for(&self, resource: &[u8], lock_value: &[u8]) -> Option<u64> {
         let (holder, left) = self.holder(resource).zip(self.ttl_ms(resource))?;
         if holder != MARKER {
-            return (holder == key).then_some(left);
+            return (holder == lock_value).then_some(left);
         }
-        Some(left.min(self.readers[resource].get(key)?.saturating_sub(self.now_ms()))).filter(|&left| left > 0)
+        Some(left.min(self.readers[resource].get(lock_value)?.saturating_sub(self.now_ms()))).filter(|&left| left > 0)
     }
 
-    /// The true time at which `key` loses the first of `resources`, or `None` unless it holds all of them.
-    pub fn first_expiry(&self, resources: &[Vec<u8>], key: &[u8]) -> Option<Nanos> {
+    /// The true time at which `lock_value` loses the first of `resources`, or `None` unless it holds all of them.
+    pub fn first_expiry(&self, resources: &[Vec<u8>], lock_value: &[u8]) -> Option<Nanos> {
         let mut shortest_ms = u64::MAX;
         for resource in resources {
-            shortest_ms = shortest_ms.min(self.ttl_ms_for(resource, key)?);
+            shortest_ms = shortest_ms.min(self.ttl_ms_for(resource, lock_value)?);
         }
         Some(self.clock.when_reads((self.now_ms() + shortest_ms) * MS))
     }
 
     /// What `GET` returns.
     pub fn value(&self, resource: &[u8]) -> Option<&[u8]> {
-        let Stored { value: Value::Text(key), expires_at_ms } = self.store.get(resource)? else { return None };
-        (self.now_ms() < *expires_at_ms).then_some(key)
+        let Stored { value: Value::Text(lock_value), expires_at_ms } = self.store.get(resource)? else { return None };
+        (self.now_ms() < *expires_at_ms).then_some(lock_value)
     }
 
     /// How much longer a resource is held, in milliseconds, if it is held.
@@ -277,29 +277,31 @@ impl Master {
             [b"INFO", b"server"] => (protocol.text(&self.info_server()), CommandEffect::Other),
             [b"INFO", b"replication"] => (protocol.text("# Replication\r\nrole:master\r\n"), CommandEffect::Other),
             [b"SELECT" | b"CLIENT", ..] => (b"+OK\r\n".to_vec(), CommandEffect::Other),
-            [b"SET", resource, key, b"NX", b"PX", ttl_ms] => self.set(resource, key, number(ttl_ms), *protocol),
+            [b"SET", resource, lock_value, b"NX", b"PX", ttl_ms] => {
+                self.set(resource, lock_value, number(ttl_ms), *protocol)
+            }
             [b"PING"] => (b"+PONG\r\n".to_vec(), CommandEffect::Other),
             [b"PTTL", resource] => (self.pttl(resource), CommandEffect::Other),
             [b"GET", resource] => self.get(resource, *protocol),
-            [b"EVAL", text, b"1", resource, key, ttl_ms] if text == SHORTEN.as_bytes() => {
-                self.shorten(resource, key, number(ttl_ms))
+            [b"EVAL", text, b"1", resource, lock_value, ttl_ms] if text == SHORTEN.as_bytes() => {
+                self.shorten(resource, lock_value, number(ttl_ms))
             }
-            [b"EVAL", text, b"1", resource, key, ttl_ms] => {
+            [b"EVAL", text, b"1", resource, lock_value, ttl_ms] => {
                 assert!([EXTEND.as_bytes(), REVIVE].contains(&text), "unknown script");
                 if text == REVIVE {
-                    self.store(resource, key, number(ttl_ms));
+                    self.store(resource, lock_value, number(ttl_ms));
                 }
                 let left = self.ttl_ms(resource).unwrap_or(0);
-                self.extend(resource, key, number(ttl_ms).max(left), *protocol)
+                self.extend(resource, lock_value, number(ttl_ms).max(left), *protocol)
             }
-            [b"DELIFEQ", resource, key] if self.kind == Kind::Valkey9 => self.release(resource, key),
+            [b"DELIFEQ", resource, lock_value] if self.kind == Kind::Valkey9 => self.release(resource, lock_value),
             [b"EVAL", b"return 1", b"0"] => (integer(1), CommandEffect::Other),
-            [b"EVAL", text, b"1", resource, key] => {
+            [b"EVAL", text, b"1", resource, lock_value] => {
                 if text == b"return redis.call('del', KEYS[1])" {
-                    return self.delete(resource, key);
+                    return self.delete(resource, lock_value);
                 }
                 assert_eq!(text, UNLOCK.as_bytes(), "unknown script");
-                self.release(resource, key)
+                self.release(resource, lock_value)
             }
             [b"EVAL", text, b"2", ref words @ ..] => self.run_fence_script(Script::of(text), words),
             [b"MGET", ref names @ ..] => {
@@ -320,18 +322,18 @@ impl Master {
         protocol.map(&[("server", server), ("version", version), ("mode", "standalone"), ("role", "master")])
     }
 
-    fn set(&mut self, resource: &[u8], key: &[u8], ttl_ms: u64, protocol: Protocol) -> (Vec<u8>, CommandEffect) {
+    fn set(&mut self, resource: &[u8], lock_value: &[u8], ttl_ms: u64, protocol: Protocol) -> (Vec<u8>, CommandEffect) {
         if self.is_out_of_memory {
             return (OOM.to_vec(), CommandEffect::Rejected);
         }
         let granted = !self.store.contains_key(resource);
         let resource = resource.to_vec();
-        let key = key.to_vec();
+        let lock_value = lock_value.to_vec();
         if granted {
-            self.store(&resource, &key, ttl_ms);
+            self.store(&resource, &lock_value, ttl_ms);
         }
         let reply = if granted { b"+OK\r\n".to_vec() } else { protocol.nil() };
-        (reply, CommandEffect::Set { resource, key, granted, ttl_ms })
+        (reply, CommandEffect::Set { resource, lock_value, granted, ttl_ms })
     }
 
     /// `SET PX`.
@@ -339,13 +341,19 @@ impl Master {
         self.put(name, Value::Text(value.to_vec()), self.now_ms() + ttl_ms);
     }
 
-    fn extend(&mut self, resource: &[u8], key: &[u8], ttl_ms: u64, protocol: Protocol) -> (Vec<u8>, CommandEffect) {
+    fn extend(
+        &mut self,
+        resource: &[u8],
+        lock_value: &[u8],
+        ttl_ms: u64,
+        protocol: Protocol,
+    ) -> (Vec<u8>, CommandEffect) {
         let found = self.value(resource).map(<[u8]>::to_vec);
-        if found.as_deref() == Some(key) {
-            self.store(resource, key, ttl_ms);
+        if found.as_deref() == Some(lock_value) {
+            self.store(resource, lock_value, ttl_ms);
         }
         let reply = found.as_deref().map_or_else(|| protocol.nil(), bulk);
-        (reply, CommandEffect::Extended { resource: resource.to_vec(), key: key.to_vec(), found, ttl_ms })
+        (reply, CommandEffect::Extended { resource: resource.to_vec(), lock_value: lock_value.to_vec(), found, ttl_ms })
     }
 
     fn get(&self, resource: &[u8], protocol: Protocol) -> (Vec<u8>, CommandEffect) {
@@ -361,30 +369,40 @@ impl Master {
     }
 
     /// The mutant release, which does not compare the lock value.
-    fn delete(&mut self, resource: &[u8], key: &[u8]) -> (Vec<u8>, CommandEffect) {
-        let gone = self.holder(resource) == Some(key);
+    fn delete(&mut self, resource: &[u8], lock_value: &[u8]) -> (Vec<u8>, CommandEffect) {
+        let gone = self.holder(resource) == Some(lock_value);
         let removed = self.delete_key(resource);
-        (integer(removed.into()), CommandEffect::Released { resource: resource.to_vec(), key: key.to_vec(), gone })
-    }
-
-    fn shorten(&mut self, resource: &[u8], key: &[u8], ttl_ms: u64) -> (Vec<u8>, CommandEffect) {
-        let Some(left) = self.ttl_ms(resource).filter(|_| self.holder(resource) == Some(key)) else {
-            return self.release(resource, key);
-        };
-        self.store(resource, &[key, RELEASED].concat(), left.min(ttl_ms));
         (
-            integer(1),
-            CommandEffect::Shortened { resource: resource.to_vec(), key: key.to_vec(), ttl_ms: left.min(ttl_ms) },
+            integer(removed.into()),
+            CommandEffect::Released { resource: resource.to_vec(), lock_value: lock_value.to_vec(), gone },
         )
     }
 
-    fn release(&mut self, resource: &[u8], key: &[u8]) -> (Vec<u8>, CommandEffect) {
-        let gone = self.value(resource) == Some(key);
+    fn shorten(&mut self, resource: &[u8], lock_value: &[u8], ttl_ms: u64) -> (Vec<u8>, CommandEffect) {
+        let Some(left) = self.ttl_ms(resource).filter(|_| self.holder(resource) == Some(lock_value)) else {
+            return self.release(resource, lock_value);
+        };
+        self.store(resource, &[lock_value, RELEASED].concat(), left.min(ttl_ms));
+        (
+            integer(1),
+            CommandEffect::Shortened {
+                resource: resource.to_vec(),
+                lock_value: lock_value.to_vec(),
+                ttl_ms: left.min(ttl_ms),
+            },
+        )
+    }
+
+    fn release(&mut self, resource: &[u8], lock_value: &[u8]) -> (Vec<u8>, CommandEffect) {
+        let gone = self.value(resource) == Some(lock_value);
         if gone {
             self.store.remove(resource);
             self.changed.insert(resource.to_vec());
         }
-        (integer(gone.into()), CommandEffect::Released { resource: resource.to_vec(), key: key.to_vec(), gone })
+        (
+            integer(gone.into()),
+            CommandEffect::Released { resource: resource.to_vec(), lock_value: lock_value.to_vec(), gone },
+        )
     }
 }
 

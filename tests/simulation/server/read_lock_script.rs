@@ -15,7 +15,7 @@ pub struct ReadLockCall<'a> {
     pub lock: &'a [u8],
     pub gate: Option<&'a [u8]>,
     pub action: &'a [u8],
-    pub key: &'a [u8],
+    pub lock_value: &'a [u8],
     pub ttl_ms: u64,
     waited_ms: u64,
 }
@@ -23,9 +23,10 @@ pub struct ReadLockCall<'a> {
 impl<'a> ReadLockCall<'a> {
     /// Recognizes a call by a prefix of the script.
     pub fn of(request: &'a Command) -> Option<Self> {
-        let [_, text, _, lock, _, gate @ .., action, key, ttl_ms, waited_ms] = &request[..] else { return None };
+        let [_, text, _, lock, _, gate @ .., action, lock_value, ttl_ms, waited_ms] = &request[..] else { return None };
         let gate = gate.first().map(Vec::as_slice);
-        let call = || Self { text, lock, gate, action, key, ttl_ms: number(ttl_ms), waited_ms: number(waited_ms) };
+        let call =
+            || Self { text, lock, gate, action, lock_value, ttl_ms: number(ttl_ms), waited_ms: number(waited_ms) };
         text.starts_with(&SCRIPT.as_bytes()[..30]).then(call)
     }
 
@@ -43,38 +44,42 @@ impl Master {
         let ttl_ms = call.ttl_ms;
         let closed = self.value(gate).map(|value| value.split_at(value.iter().position(|&byte| byte == b':').unwrap()));
         let is_gated = closed.is_some_and(|(age, _)| number(age) >= call.waited_ms + self.ttl_ms(gate).unwrap_or(0));
-        let is_own_gate = closed.is_some_and(|(_, writer)| &writer[1..] == call.key);
+        let is_own_gate = closed.is_some_and(|(_, writer)| &writer[1..] == call.lock_value);
         let writer = self.value(call.lock).filter(|&value| value != MARKER).map(<[u8]>::to_vec);
         let resource = call.lock.to_vec();
-        let key = call.key.to_vec();
-        let is_reader = self.has(call.lock, call.key);
-        let found = writer.clone().or_else(|| is_reader.then(|| key.clone()));
+        let lock_value = call.lock_value.to_vec();
+        let is_reader = self.has(call.lock, call.lock_value);
+        let found = writer.clone().or_else(|| is_reader.then(|| lock_value.clone()));
         let text = found.as_deref().map_or_else(|| protocol.nil(), bulk);
         match call.action {
             b"close" | b"join" if self.is_out_of_memory => (OOM.to_vec(), CommandEffect::Rejected),
             b"close" if is_gated && !is_own_gate => (protocol.nil(), CommandEffect::Other),
             b"close" => {
-                self.store(gate, &[format!("{}:", call.waited_ms + ttl_ms).as_bytes(), call.key].concat(), ttl_ms);
+                self.store(
+                    gate,
+                    &[format!("{}:", call.waited_ms + ttl_ms).as_bytes(), call.lock_value].concat(),
+                    ttl_ms,
+                );
                 (b"+OK\r\n".to_vec(), CommandEffect::Other)
             }
             b"open" => (integer((is_own_gate && self.delete_key(gate)).into()), CommandEffect::Other),
             b"read" => (text, CommandEffect::Get { resource, value: found }),
             b"join" if writer.is_some() || is_gated && !is_reader => {
-                (protocol.nil(), CommandEffect::Set { resource, key, granted: false, ttl_ms })
+                (protocol.nil(), CommandEffect::Set { resource, lock_value, granted: false, ttl_ms })
             }
             b"join" => (
                 b"+OK\r\n".to_vec(),
-                CommandEffect::Set { resource, key, granted: true, ttl_ms: self.put_reader(call) },
+                CommandEffect::Set { resource, lock_value, granted: true, ttl_ms: self.put_reader(call) },
             ),
             b"renew" => {
                 let ttl_ms = if is_reader { self.put_reader(call) } else { ttl_ms };
-                (text, CommandEffect::Extended { resource, key, found, ttl_ms })
+                (text, CommandEffect::Extended { resource, lock_value, found, ttl_ms })
             }
             b"leave" => {
                 if writer.is_none() {
                     self.put_reader(call);
                 }
-                (integer(is_reader.into()), CommandEffect::Released { resource, key, gone: is_reader })
+                (integer(is_reader.into()), CommandEffect::Released { resource, lock_value, gone: is_reader })
             }
             action => panic!("unknown action {}", action.escape_ascii()),
         }
@@ -87,9 +92,9 @@ impl Master {
         let is_leaving = call.action == b"leave";
         let readers = self.readers.entry(call.lock.to_vec()).or_default();
         readers.retain(|_, deadline| before.is_some() && *deadline > now);
-        let own = readers.remove(call.key).map_or(0, |deadline| deadline - now).max(call.ttl_ms);
+        let own = readers.remove(call.lock_value).map_or(0, |deadline| deadline - now).max(call.ttl_ms);
         if !is_leaving {
-            readers.insert(call.key.to_vec(), now + own);
+            readers.insert(call.lock_value.to_vec(), now + own);
         }
         match readers.values().max().map(|last| last - now) {
             Some(_) if !is_leaving && call.has(OWN_DEADLINE) => self.store(call.lock, MARKER, own),

@@ -188,14 +188,16 @@ impl Holders {
         let is_reader = target.role() == Some(Role::Reader);
         let holders = self.by_resource.entry(resource.clone()).or_default();
         if let Some((rival, _)) = holders.iter().find(|&(_, &other_is_reader)| !(is_reader && other_is_reader)) {
-            let [name, rival, key] = [resource, rival, &held.lock_state.key].map(|bytes| bytes.escape_ascii());
-            self.first_conflict.get_or_insert_with(|| format!("{name} had two holders, with values {rival} and {key}"));
+            let [name, rival, lock_value] =
+                [resource, rival, &held.lock_state.lock_value].map(|bytes| bytes.escape_ascii());
+            self.first_conflict
+                .get_or_insert_with(|| format!("{name} had two holders, with values {rival} and {lock_value}"));
         }
-        holders.insert(held.lock_state.key.clone(), is_reader);
+        holders.insert(held.lock_state.lock_value.clone(), is_reader);
     }
 
     fn exit(&mut self, held: &Held) {
-        self.by_resource.get_mut(&held.lock_state.resources[0]).unwrap().remove(&held.lock_state.key);
+        self.by_resource.get_mut(&held.lock_state.resources[0]).unwrap().remove(&held.lock_state.lock_value);
     }
 }
 

@@ -1,16 +1,16 @@
-//! Lock values, which the code calls *keys*, as redlock-py does.
+//! Lock values. Only the public API calls them *keys*, as in redlock-py's `Lock.key`.
 //!
 //! A lock value is 22 random letters and digits, as in redlock-py, but comes from the operating system's random number
 //! generator. The lock value of a lease also identifies the holder.
 
 use std::time::Duration;
 
-/// The length of a [`Key`] in bytes.
-pub const KEY_LEN: usize = 22;
+/// The length of a [`LockValue`] in bytes.
+pub const LOCK_VALUE_LEN: usize = 22;
 
 /// The random value that every master stores under the lock's name. With 131 random bits, the value is unguessable and
 /// serves as proof of ownership.
-pub type Key = [u8; KEY_LEN];
+pub type LockValue = [u8; LOCK_VALUE_LEN];
 
 const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
@@ -40,28 +40,28 @@ pub fn with_holder(holder: &[u8], since_epoch: impl FnOnce() -> Duration, unique
 
 /// Returns whether `value` looks like a lock value. Used to filter candidates when scanning for locks.
 #[must_use]
-pub fn may_be_key(value: &[u8]) -> bool {
-    let is_plain = value.len() == KEY_LEN && value.iter().all(u8::is_ascii_alphanumeric);
+pub fn may_be_lock_value(value: &[u8]) -> bool {
+    let is_plain = value.len() == LOCK_VALUE_LEN && value.iter().all(u8::is_ascii_alphanumeric);
     is_plain || value.windows(TAG.len()).any(|window| window == TAG)
 }
 
 /// Generates a lock value from the random bytes of `fill`, which must be the operating system's generator.
 ///
 /// redlock-py uses Python's `random` instead, so two workers that both call `random.seed(42)` generate the same values.
-pub fn generate(mut fill: impl FnMut(&mut [u8])) -> Key {
-    let mut key = [0; KEY_LEN];
+pub fn generate(mut fill: impl FnMut(&mut [u8])) -> LockValue {
+    let mut lock_value = [0; LOCK_VALUE_LEN];
     let mut filled = 0;
-    while filled < KEY_LEN {
+    while filled < LOCK_VALUE_LEN {
         let mut bytes = [0; 32];
         fill(&mut bytes);
         // Discard two of the 64 possible values, so that all 62 characters are equally likely.
         let letters = bytes.iter().filter_map(|byte| ALPHABET.get(usize::from(byte & 63)));
-        for (slot, &letter) in key[filled..].iter_mut().zip(letters) {
+        for (slot, &letter) in lock_value[filled..].iter_mut().zip(letters) {
             *slot = letter;
             filled += 1;
         }
     }
-    key
+    lock_value
 }
 
 #[cfg(test)]
@@ -74,30 +74,30 @@ mod tests {
 
     #[test]
     fn value_is_22_alphanumerics() {
-        let key = generate(|bytes| System::default().fill_random(bytes));
-        assert_eq!(key.len(), 22);
-        assert!(key.iter().all(u8::is_ascii_alphanumeric), "{key:?}");
+        let lock_value = generate(|bytes| System::default().fill_random(bytes));
+        assert_eq!(lock_value.len(), 22);
+        assert!(lock_value.iter().all(u8::is_ascii_alphanumeric), "{lock_value:?}");
     }
 
     #[test]
     fn value_records_holder_and_timestamp() {
-        let key = |holder: &[u8]| with_holder(holder, || Duration::from_millis(1500), b"k");
-        assert_eq!(key(&holder(b"", "web-1.lan", 7)), b"redlock/web-1.lan/7/1500/k");
-        assert_eq!(key(&holder(b"worker", "a/b c", 7)), b"worker:redlock/a_b_c/7/1500/k");
-        assert_eq!(key(b""), b"k");
+        let lock_value = |holder: &[u8]| with_holder(holder, || Duration::from_millis(1500), b"k");
+        assert_eq!(lock_value(&holder(b"", "web-1.lan", 7)), b"redlock/web-1.lan/7/1500/k");
+        assert_eq!(lock_value(&holder(b"worker", "a/b c", 7)), b"worker:redlock/a_b_c/7/1500/k");
+        assert_eq!(lock_value(b""), b"k");
     }
 
     #[test]
     fn low_six_bits_select_character() {
-        assert_eq!(&generate(|bytes| bytes.fill(0b0100_0001)), &[b'B'; KEY_LEN]);
+        assert_eq!(&generate(|bytes| bytes.fill(0b0100_0001)), &[b'B'; LOCK_VALUE_LEN]);
     }
 
     #[test]
     fn values_are_unique_and_cover_alphabet() {
         let mut random = StdRng::seed_from_u64(1);
-        let keys: HashSet<Key> = (0..1000).map(|_| generate(|bytes| random.fill_bytes(bytes))).collect();
-        assert_eq!(keys.len(), 1000);
-        let letters: HashSet<u8> = keys.iter().flatten().copied().collect();
+        let lock_values: HashSet<LockValue> = (0..1000).map(|_| generate(|bytes| random.fill_bytes(bytes))).collect();
+        assert_eq!(lock_values.len(), 1000);
+        let letters: HashSet<u8> = lock_values.iter().flatten().copied().collect();
         assert_eq!(letters.len(), 62);
     }
 }
