@@ -251,14 +251,14 @@ mod tests {
     #[test]
     fn command_declares_lock_and_fence_keys() {
         let words = |resource: &[u8], tagged| {
-            let command = Invocation::bump(resource, b"key", 1000, 7).command(tagged);
+            let command = Invocation::bump(resource, b"val", 1000, 7).command(tagged);
             let words = command.args_iter().map(|word| match word {
                 redis::Arg::Simple(word) => String::from_utf8_lossy(word).into_owned(),
                 _ => "?".to_owned(),
             });
             words.collect::<Vec<_>>()
         };
-        assert_eq!(words(b"a", false), ["EVAL", BUMP, "2", "a", "a::rlfence", "key", "7", "86400000"]);
+        assert_eq!(words(b"a", false), ["EVAL", BUMP, "2", "a", "a::rlfence", "val", "7", "86400000"]);
         assert_eq!(words(b"a", true)[3..5], ["a", "a::rlfence{a}"]);
         assert_eq!(words(b"{t}a", true)[3..5], ["{t}a", "{t}a::rlfence"]);
     }

@@ -74,11 +74,11 @@ fn master_counts_again_after_its_set_timed_out() {
     (0..2).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
     let lease = dialog.lease();
     dialog.harness.pass(REPLY_TIMEOUT);
-    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "VALUE")]));
     dialog.expect(2, &[("SET r", "OK")]);
 
     let mut result = dialog.extend(&lease);
-    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "KEY")]));
+    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "VALUE")]));
     assert_eq!(result.try_recv().unwrap(), Ok(()));
 }
 
@@ -124,16 +124,16 @@ fn renewal_repairs_suspect_master() {
     let checked = Arc::clone(&lease);
     dialog.harness.session.spawn(|masters| async move { _ = checked.check(&masters).await });
     dialog.harness.turn();
-    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "VALUE")]));
     dialog.harness.pass(REPLY_TIMEOUT);
     dialog.renew(&lease);
-    (0..2).for_each(|master| dialog.expect(master, &[("EVAL", "KEY")]));
+    (0..2).for_each(|master| dialog.expect(master, &[("EVAL", "VALUE")]));
     dialog.harness.pass(REPLY_TIMEOUT);
 
     // The renewal's own command has timed out by the time that master 2 recovers, without the key.
     dialog.harness.holds_handshake[2] = false;
     dialog.harness.pass(DRAIN_INTERVAL);
-    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    (0..2).for_each(|master| dialog.expect(master, &[("GET r", "VALUE")]));
     dialog.expect(2, &[("EVAL", "nil"), ("SET r", "OK")]);
 }
 
@@ -155,8 +155,8 @@ fn repair_releases_only_if_replies_arrive_before_deadline() {
         // Both repairs read the other masters.
         dialog.harness.pass(BACKFILL_CHECK_DELAY);
         dialog.expect(4, &[("GET r", "nil")]);
-        dialog.expect(3, &[("GET r", "KEY")]);
-        dialog.expect(2, &[("GET r", "KEY"), ("GET r", "KEY")]);
+        dialog.expect(3, &[("GET r", "VALUE")]);
+        dialog.expect(2, &[("GET r", "VALUE"), ("GET r", "VALUE")]);
         if is_extended_here {
             held.lock_state.apply(LockEvent::Extended(held.expires_at.after(Duration::from_millis(TTL_MS))));
         }
@@ -186,7 +186,7 @@ fn lease_on_first_two_masters() -> (Dialog, Arc<SharedLease>) {
 fn move_lease(dialog: &mut Dialog, lease: &Arc<SharedLease>) {
     let previous_deadline = lease.with(|state| state.expires_at());
     let mut result = dialog.extend(lease);
-    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "KEY")]));
+    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "VALUE")]));
     assert_eq!(result.try_recv().unwrap(), Ok(()));
     dialog.harness.world.advance_to(previous_deadline);
 }
@@ -197,13 +197,13 @@ fn owned_asks_again_if_replies_arrive_after_previous_deadline() {
     let checked = Arc::clone(&lease);
     let mut result = dialog.harness.session.start(|masters| async move { checked.check(&masters).await.0 });
     dialog.harness.turn();
-    dialog.expect(1, &[("GET r", "KEY")]);
+    dialog.expect(1, &[("GET r", "VALUE")]);
     dialog.expect(2, &[("GET r", "nil")]);
     move_lease(&mut dialog, &lease);
     dialog.expect(0, &[("GET r", "nil")]);
     assert_eq!(lease.with(|state| state.loss()), None);
 
-    (1..3).for_each(|master| dialog.expect(master, &[("GET r", "KEY")]));
+    (1..3).for_each(|master| dialog.expect(master, &[("GET r", "VALUE")]));
     assert_eq!(result.try_recv().unwrap(), Ownership::Held);
 }
 
@@ -211,7 +211,7 @@ fn owned_asks_again_if_replies_arrive_after_previous_deadline() {
 fn extension_reports_no_loss_if_replies_arrive_after_previous_deadline() {
     let (mut dialog, lease) = lease_on_first_two_masters();
     let mut result = dialog.extend(&lease);
-    dialog.expect(1, &[("EVAL", "KEY")]);
+    dialog.expect(1, &[("EVAL", "VALUE")]);
     dialog.expect(2, &[("EVAL", "another")]);
     move_lease(&mut dialog, &lease);
     dialog.expect(0, &[("EVAL", "nil")]);
@@ -226,7 +226,7 @@ fn extension_backfills_master_that_completes_quorum() {
     for is_hung in [false, true] {
         let (mut dialog, lease) = lease_on_first_two_masters();
         let mut result = dialog.extend(&lease);
-        dialog.expect(1, &[("EVAL", "KEY")]);
+        dialog.expect(1, &[("EVAL", "VALUE")]);
         dialog.expect(2, &[("EVAL", "nil")]);
         if is_hung {
             dialog.harness.pass(REPLY_TIMEOUT);
@@ -234,8 +234,8 @@ fn extension_backfills_master_that_completes_quorum() {
             dialog.expect(0, &[("EVAL", "-LOADING Redis is loading the dataset in memory")]);
         }
 
-        dialog.expect(2, &[("SET r", "OK"), ("EVAL", "KEY")]);
-        dialog.expect(1, &[("EVAL", "KEY")]);
+        dialog.expect(2, &[("SET r", "OK"), ("EVAL", "VALUE")]);
+        dialog.expect(1, &[("EVAL", "VALUE")]);
         assert_eq!(result.try_recv().unwrap(), Ok(()));
     }
 }
@@ -249,12 +249,12 @@ fn renewal_backfills_as_many_masters_as_quorum_needs() {
     let first_deadline = lease.with(|state| state.expires_at());
 
     dialog.renew(&lease);
-    dialog.expect(2, &[("EVAL", "KEY")]);
+    dialog.expect(2, &[("EVAL", "VALUE")]);
     (3..5).for_each(|master| dialog.expect(master, &[("EVAL", "nil")]));
     (0..2).for_each(|master| dialog.expect(master, &[("EVAL", "-LOADING Redis is loading the dataset in memory")]));
 
     (3..5).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
-    (2..5).for_each(|master| dialog.expect(master, &[("EVAL", "KEY")]));
+    (2..5).for_each(|master| dialog.expect(master, &[("EVAL", "VALUE")]));
     assert!(lease.with(|state| state.expires_at()) > first_deadline);
 }
 
@@ -263,12 +263,12 @@ fn renewal_backfills_as_many_masters_as_quorum_needs() {
 fn extension_succeeds_if_concurrent_backfill_completes_quorum() {
     let (mut dialog, lease) = lease_on_first_two_masters();
     let results = [dialog.extend(&lease), dialog.extend(&lease)];
-    dialog.expect(1, &[("EVAL", "KEY"), ("EVAL", "KEY")]);
+    dialog.expect(1, &[("EVAL", "VALUE"), ("EVAL", "VALUE")]);
     dialog.expect(2, &[("EVAL", "nil"), ("EVAL", "nil")]);
     dialog.harness.pass(REPLY_TIMEOUT);
 
     dialog.expect(2, &[("SET r", "OK"), ("SET r", "nil")]);
-    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "KEY"), ("EVAL", "KEY")]));
+    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "VALUE"), ("EVAL", "VALUE")]));
     for mut result in results {
         assert_eq!(result.try_recv().unwrap(), Ok(()));
     }
@@ -277,9 +277,9 @@ fn extension_succeeds_if_concurrent_backfill_completes_quorum() {
 #[test]
 fn failed_extension_backfills_nothing_that_could_hide_loss() {
     for (replies, reason) in [
-        (["KEY", "nil", "nil"], Reason::Expired),
+        (["VALUE", "nil", "nil"], Reason::Expired),
         (["-ERR failure", "-ERR failure", "nil"], Reason::Unavailable),
-        (["KEY", "nil", "-ERR failure"], Reason::Unavailable),
+        (["VALUE", "nil", "-ERR failure"], Reason::Unavailable),
     ] {
         let (mut dialog, lease) = lease_on_first_two_masters();
         let mut result = dialog.extend(&lease);

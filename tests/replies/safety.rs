@@ -175,7 +175,7 @@ impl Round {
     fn reply(&mut self, master: usize, vote: Vote) {
         let reply = match (vote, self.path) {
             (Vote::Yes, Path::Acquisition) => "OK",
-            (Vote::Yes, _) => "KEY",
+            (Vote::Yes, _) => "VALUE",
             (Vote::Nil, _) | (Vote::Taken, Path::Acquisition) => "nil",
             (Vote::Taken, _) => "another",
             (Vote::Error, _) => "-ERR failure",
@@ -438,11 +438,11 @@ fn resent_extension_counts_only_with_own_value() {
 
 #[test]
 fn refused_resent_set_counts_only_with_own_value() {
-    for stored in ["KEY", "another", "nil", "-ERR failure"] {
+    for stored in ["VALUE", "another", "nil", "-ERR failure"] {
         let mut round = Round::begin(Path::Acquisition, &Setup::with_masters(1));
         round.drop_connection();
         round.dialog.expect(0, &[("SET r", "nil"), ("GET r", stored)]);
-        assert_eq!(round.finish().is_some(), stored == "KEY", "{stored}");
+        assert_eq!(round.finish().is_some(), stored == "VALUE", "{stored}");
     }
 }
 
@@ -604,7 +604,7 @@ fn release_waits_for_slow_master_that_decides_loss() {
 fn read_from_demoted_master_does_not_hide_loss() {
     let mut holder = Holder::after(AGE, &Setup::with_masters(1));
     holder.release();
-    holder.dialog.expect(0, &[("GET r", "KEY"), ("EVAL", "-READONLY You can't write against a read only replica.")]);
+    holder.dialog.expect(0, &[("GET r", "VALUE"), ("EVAL", "-READONLY You can't write against a read only replica.")]);
     holder.run_for(DELAY);
     holder.dialog.expect(0, &[("EVAL", "0")]);
     assert_eq!(holder.loss(), Some(Reason::Expired));
