@@ -30,7 +30,7 @@ def doctor(capsys):
         facts = json.loads(capsys.readouterr().out)
         bad = [each for each in facts["findings"] if each["level"] != "ok"]
         assert all(each["remedy"] for each in bad)
-        assert all(each["why"] for each in bad if each["level"] != "unknown")
+        assert all(each["impact"] for each in bad if each["level"] != "unknown")
         return caught.value.code, [(each["check"], each["level"], each["server"]) for each in bad]
 
     return call
@@ -154,7 +154,7 @@ def test_sentinel_failover_warns(capsys):
     assert caught.value.code == 1
     findings = json.loads(capsys.readouterr().out)["findings"]
     (found,) = [each for each in findings if each["check"] == "failover"]
-    assert (found["level"], found["server"], found["what"]) == (
+    assert (found["level"], found["server"], found["message"]) == (
         "warning",
         master,
         "fails over automatically to 1 replica",

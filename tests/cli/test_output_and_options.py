@@ -143,7 +143,7 @@ def test_json_for_lock_and_unlock(masters, run_json, timed):
         assert facts["validity_ms"] > 19_000
     code, refused = run_json(*urls(servers), "lock", "r", TTL, "--retry-count=0")
     assert (code, refused["error"]) == (1, "not acquired")
-    assert {each["said"] for each in refused["servers"]} <= {"granted", "refused", "not asked", "not awaited"}
+    assert {each["reply"] for each in refused["servers"]} <= {"granted", "refused", "not asked", "not awaited"}
     assert run_json(*urls(servers), "unlock", "r", "wrong")[1]["error"] == "not held"
     code, released = run_json(*urls(servers), "unlock", "r", facts["key"])
     assert (code, released["released"]) == (0, True)

@@ -136,10 +136,10 @@ def test_doctor_reports_each_missing_permission(masters, capsys):
             assert found["level"] == "ok"
             assert server.keys() == set()
             continue
-        assert found["what"] == f"does not grant the user {missing}"
+        assert found["message"] == f"does not grant the user {missing}"
         assert found["level"] == ("error" if missing in ACL_PERMISSIONS[BASIC].split() else "warning")
         assert all(
-            feature in found["why"]
+            feature in found["impact"]
             for feature, permissions in ACL_PERMISSIONS.items()
             if missing in permissions.split()
         )

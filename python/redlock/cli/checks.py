@@ -46,8 +46,8 @@ class Finding(NamedTuple):
         check: the check's name, as accepted by ``--ignore``.
         level: the severity.
         server: the affected server, or ``None`` if the finding applies to the whole deployment.
-        what: what the check found. Printed after the server's name, if there is one.
-        why: why the finding matters.
+        message: what the check found. Printed after the server's name, if there is one.
+        impact: why the finding matters.
         remedy: how to fix the problem, with one step or alternative per line. Following it literally must neither lose
             data nor give a lock two holders, and each line states its own cost or precondition.
     """
@@ -55,8 +55,8 @@ class Finding(NamedTuple):
     check: str
     level: Level
     server: str | None
-    what: str
-    why: str = ""
+    message: str
+    impact: str = ""
     remedy: str = ""
 
 
@@ -110,8 +110,8 @@ def _run_check(name: str, check: Check, deployment: Deployment) -> list[Finding]
     for server in deployment.servers:
         missing = [field for field in check.fields if field not in server.info]
         if missing and server.error is None:
-            what = f"INFO does not report {', '.join(missing)}" if server.info else "INFO is not allowed"
-            findings.append(_unknown_finding(name, server, what))
+            message = f"INFO does not report {', '.join(missing)}" if server.info else "INFO is not allowed"
+            findings.append(_unknown_finding(name, server, message))
         else:
             checkable.append(server)
     findings += check.find(deployment._replace(servers=checkable))
@@ -438,10 +438,12 @@ def _test_lock_remedy(reply: str) -> str:
 def _check_tls(deployment: Deployment) -> Iterator[Finding]:
     for server in deployment.servers:
         if server.is_delegated:
-            what = "has a certificate, key or setting that rustls does not support; falling back to redis-py"
-            why = "calls are slower, waiters poll, renewals need the GIL, and restart_guard and min_replicas don't work"
+            message = "has a certificate, key or setting that rustls does not support; falling back to redis-py"
+            impact = (
+                "calls are slower, waiters poll, renewals need the GIL, and restart_guard and min_replicas don't work"
+            )
             remedy = "use X.509 v3 certificates with a subjectAltName, signed with SHA-256 by an RSA or P-256 key"
-            yield Finding("tls", "warning", server.name, what, why, remedy)
+            yield Finding("tls", "warning", server.name, message, impact, remedy)
         if server.is_tls_verified is False:
             yield Finding(
                 "tls",
@@ -453,13 +455,13 @@ def _check_tls(deployment: Deployment) -> Iterator[Finding]:
             )
         elif server.is_tls_verified is None and server.is_remote:
             if server.has_password:
-                what = "receives the password unencrypted"
-                why = "other machines on the network can read the password"
+                message = "receives the password unencrypted"
+                impact = "other machines on the network can read the password"
             else:
-                what = "is accessed without TLS or a password"
-                why = "any client can acquire or release any lock"
+                message = "is accessed without TLS or a password"
+                impact = "any client can acquire or release any lock"
             remedy = "if the server has a TLS port, use it with a rediss:// URL; connect as a dedicated ACL user"
-            yield Finding("tls", "warning", server.name, what, why, remedy)
+            yield Finding("tls", "warning", server.name, message, impact, remedy)
 
 
 def _check_installed(_deployment: Deployment) -> Iterator[Finding]:
@@ -481,12 +483,12 @@ def _check_installed(_deployment: Deployment) -> Iterator[Finding]:
         )
 
 
-def _unknown_finding(check: str, server: Facts, what: str) -> Finding:
+def _unknown_finding(check: str, server: Facts, message: str) -> Finding:
     return Finding(
         check,
         "unknown",
         server.name,
-        f"could not be checked: {what}",
+        f"could not be checked: {message}",
         "",
         f"connect as a user with more permissions, or check manually and pass --ignore {check}",
     )

@@ -81,15 +81,15 @@ def _format_finding(finding: Finding, server_names: Sequence[str], *, color: boo
     """Return the lines for one finding. ``server_names`` is empty if the finding applies to the whole deployment."""
     level = colorize("●" if color else finding.level, _COLORS[finding.level], on=color)
     check = colorize(finding.check, "bold", on=color)
-    text = printable(finding.what)
+    text = printable(finding.message)
     if len(server_names) > 1:
         text = f"each of {', '.join(server_names)} {text}"
     elif server_names:
         text = f"{server_names[0]} {text}"
 
     lines = [f"{level} {check}: {text}"]
-    if finding.why:
-        lines.append(f"    why: {finding.why}")
+    if finding.impact:
+        lines.append(f"    why: {finding.impact}")
     if finding.remedy:
         first, *others = finding.remedy.splitlines()
         lines.append(f"    fix: {first}")

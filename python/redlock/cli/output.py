@@ -100,7 +100,7 @@ def shell_exit_code(code: int) -> int:
 
 def replies_as_json(servers: Iterable[tuple[str, str]]) -> list[dict[str, str]]:
     """Convert ``(server, reply)`` pairs to their JSON representation."""
-    return [{"server": server, "said": reply} for server, reply in servers]
+    return [{"server": server, "reply": reply} for server, reply in servers]
 
 
 def use_color(stream: TextIO | None = None) -> bool:
