@@ -38,13 +38,19 @@ impl ResolvesClientCert for NoCertificate {
     }
 }
 
+/// Returns the cryptography that rustls uses. See "TLS" in `docs/security.md` for its limit.
+#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but aws-lc-rs would burden every source build")]
+pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(ring::default_provider())
+}
+
 impl TlsSettings {
     /// Reads the files specified in the settings, and builds the configuration for one connection.
     ///
     /// Session resumption is disabled, as in Python's `ssl`. A session cache would need a mutex, which another thread
     /// might hold when the process forks.
     pub(super) fn client_config(&self, no_certificate: Arc<NoCertificate>) -> Result<Arc<ClientConfig>, TlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = crypto_provider();
         let verifier = self.verifier(&provider)?;
         let client_certificate = self.load_client_certificate(&provider)?;
         let builder = ClientConfig::builder_with_provider(provider)

@@ -13,7 +13,6 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DistinguishedN
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -21,6 +20,7 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ALL_VERSIONS, RootCertStore, ServerConfig, SupportedProtocolVersion};
 use tokio_rustls::server::TlsStream as ServerStream;
 
+use super::config::crypto_provider;
 use super::*;
 
 type Ca = CertifiedIssuer<'static, KeyPair>;
@@ -101,7 +101,7 @@ fn server(leaf: &Leaf) -> ServerConfig {
 
 fn server_of(leaf: &Leaf, versions: &[&'static SupportedProtocolVersion]) -> ServerConfig {
     let chain = vec![leaf.certificate.der().clone()];
-    ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    ServerConfig::builder_with_provider(crypto_provider())
         .with_protocol_versions(versions)
         .unwrap()
         .with_no_client_auth()
@@ -115,7 +115,7 @@ fn server_presenting(
     signer: &Leaf,
     version: &'static SupportedProtocolVersion,
 ) -> ServerConfig {
-    let key = ring::default_provider().key_provider.load_private_key(signer.key_der()).unwrap();
+    let key = crypto_provider().key_provider.load_private_key(signer.key_der()).unwrap();
     let mut server = server_of(signer, &[version]);
     server.cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(vec![certificate], key)));
     server
@@ -370,7 +370,7 @@ fn minimum_version_is_enforced() {
 }
 
 fn server_requiring_certificates(ca: &Ca) -> ServerConfig {
-    let provider = Arc::new(ring::default_provider());
+    let provider = crypto_provider();
     let mut roots = RootCertStore::empty();
     roots.add(ca.der().clone()).unwrap();
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build().unwrap();
