@@ -104,12 +104,12 @@ nav:
       - Comparison with etcd, ZooKeeper and PostgreSQL: internals/stores.md
 
 markdown_extensions:
-  - admonition
   - attr_list
   - md_in_html
   - tables
   - pymdownx.details
   - pymdownx.highlight
+  - pymdownx.quotes: {callouts: true} # renders `> [!WARNING]`, which also reads well on GitHub and as plain text
   - pymdownx.snippets: {base_path: ["."], check_paths: true}
   - pymdownx.superfences
   - pymdownx.tabbed: {alternate_style: true}

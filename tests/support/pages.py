@@ -35,7 +35,7 @@ _PARTS = re.compile(
       | ^[ ]*<!--[ ](?P<word>raises|not[ ]run):[ ](?P<detail>.*?)[ ]-->$""",
     re.MULTILINE | re.DOTALL | re.VERBOSE,
 )
-_FENCE = re.compile(r"^ *```(?:python|sh|crontab)\b", re.MULTILINE)
+_FENCE = re.compile(r"^[ >]*```(?:python|sh|crontab)\b", re.MULTILINE)
 _MASTER = re.compile(r"\b(?:([a-e]):6379|localhost:(6379|6380|6381))\b")
 
 

@@ -54,6 +54,7 @@ def test_page_examples_run(name, masters):
         "<!-- raises: KeyError -->\n```python\n1 / 0\n```",
         "```python\nawait undefined()\n```",
         "```python\n1",
+        "> [!WARNING]\n> ```python\n> 1 / 0\n> ```",
         "<!-- not run: there is no such example -->",
     ],
 )
