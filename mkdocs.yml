@@ -101,7 +101,6 @@ nav:
       - Deterministic simulation testing: internals/simulation.md
       - Failover tests: internals/failover-details.md
       - Is Redlock safe?: internals/kleppmann.md
-      - Comparison with etcd, ZooKeeper and PostgreSQL: internals/stores.md
 
 markdown_extensions:
   - attr_list
