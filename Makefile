@@ -287,9 +287,10 @@ $(UV): | .venv/bin/python
 	$(INSTALL) -r pyproject.toml --extra demo --group $*
 	touch $@
 
+# The first build takes minutes, so show Cargo's progress. With --uv, pip doesn't list the extras that it ignores.
 .venv/.engine: $(RUST) .venv/.build
-	cargo fetch --locked --quiet
-	$(BIN)/maturin develop --locked --quiet
+	cargo fetch --locked
+	$(BIN)/maturin develop --locked --uv
 	touch $@
 
 # Collecting the tests caches their bytecode. Otherwise every worker of the first run would compile all of them.
