@@ -28,7 +28,7 @@ CLOCK_ERROR_MS = 60_000  # fencing tokens tolerate less than a minute of skew
 _LEVELS_BY_SEVERITY: tuple[Level, ...] = ("error", "warning", "unknown", "ok")
 _MULTI_SERVER_CHECKS = ("count", "same-server", "same-machine")
 
-# Parts of several remedies. See `Finding.remedy` for the rule that all remedies follow.
+# Parts of remedies. See `Finding.remedy` for the rule that all remedies follow.
 _CHANGE_SERVERS = (
     'adding or removing only one server per deployment (see "Change the list of servers" in the production checklist)'
 )
@@ -36,7 +36,17 @@ _USE_RESTART_GUARD = (
     "in all clients, set restart_guard (--restart-guard) to the longest TTL, min_hold or extension of any program, in "
     "seconds; after each restart or failover, the server then grants no locks for that long"
 )
-_IGNORE_AFTERWARD = "if you use these client settings, pass --ignore {}, because the doctor cannot see them"
+_ENABLE_AOF = (
+    "if the server's data directory survives restarts, run CONFIG SET appendonly yes and CONFIG SET appendfsync always "
+    "on the running server, which slows every write\n"
+    "add them to the configuration file only after both succeed, and INFO shows aof_rewrite_in_progress:0 and "
+    "aof_rewrite_scheduled:0; editing the file sooner and restarting deletes all data"
+)
+_ENABLE_FSYNC = (
+    "if the server's data directory survives restarts, run CONFIG SET appendfsync always, which slows every write, and "
+    "update the configuration file"
+)
+_IGNORE_HINT = "if you use these client settings, pass --ignore {}, because the doctor cannot see them"
 
 
 class Finding(NamedTuple):
@@ -222,7 +232,7 @@ def _check_failover(deployment: Deployment) -> Iterator[Finding]:
                 f"for more safety, add min_replicas={replicas} (--min-replicas) if the server allows WAIT; while a "
                 "replica is down, the server then grants no locks, and held locks can be lost"
             )
-        lines.append(_IGNORE_AFTERWARD.format("failover"))
+        lines.append(_IGNORE_HINT.format("failover"))
         yield Finding(
             "failover",
             "warning",
@@ -264,21 +274,9 @@ def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
             )
 
 
-_ENABLE_AOF = (
-    "if the server's data directory survives restarts, run CONFIG SET appendonly yes and CONFIG SET appendfsync always "
-    "on the running server, which slows every write\n"
-    "add them to the configuration file only after both succeed, and INFO shows aof_rewrite_in_progress:0 and "
-    "aof_rewrite_scheduled:0; editing the file sooner and restarting deletes all data"
-)
-_ENABLE_FSYNC = (
-    "if the server's data directory survives restarts, run CONFIG SET appendfsync always, which slows every write, and "
-    "update the configuration file"
-)
-
-
 def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
     for server in deployment.reachable:
-        guard = f"{_guard_remedy(server)}\n{_IGNORE_AFTERWARD.format('persistence')}"
+        guard = f"{_guard_remedy(server)}\n{_IGNORE_HINT.format('persistence')}"
         fsync = (server.config or {}).get("appendfsync")
         if not int(server.info["aof_enabled"]):
             yield Finding(
