@@ -34,7 +34,7 @@ const GUARD_ON_CLUSTER: &str = "restart_guard cannot protect a cluster: a node c
     slot to a node that did not restart; use min_replicas, which stops locking while a replica is down, and fencing \
     tokens instead";
 
-/// The error message for a denied `INFO`. Without [`MARKER`], each new process would quarantine a promoted server.
+/// The error for a denied `INFO`. Without access to [`MARKER`], each new process would quarantine a promoted server.
 const GUARD_WITHOUT_INFO: &str = "restart_guard requires INFO; allow +info +pttl ~redlock::failover* in the user's ACL";
 
 /// The size limit for a `CLUSTER SLOTS` reply, in KiB. This is enough even if every slot is a separate range.
