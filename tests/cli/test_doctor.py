@@ -14,7 +14,7 @@ from redlock.cli import checks, main
 from redlock.cli.facts import Facts
 from support.locks import HANG_TIMEOUT, assert_refused, manager, take
 from support.servers import Server, ServerKind, wait_until
-from support.topology import Cluster, SentinelGroup, replicate
+from support.topology import GOSSIP, Cluster, SentinelGroup, replicate
 
 QUIET = ("same-machine", "persistence", "latency")  # checks that can fail for any server on this machine
 
@@ -307,7 +307,11 @@ def run_commands(server, advice):
 
 def shows_required_info(server, advice):
     info = server.admin.info()
-    return all(info[field] == 0 for field in re.findall(r"(aof_\w+):0", advice))
+    return all(info[field] == int(value) for field, value in re.findall(r"(aof_\w+):(\d)", advice))
+
+
+def write_settings(configuration, advice):
+    configuration.write_text("\n".join(re.findall(r"append\w+ (?:yes|always)", advice)))
 
 
 @pytest.mark.all_server_kinds
@@ -322,11 +326,43 @@ def test_persistence_remedy_keeps_data_and_lock(spawn, remedy, tmp_path):
     advice = remedy(server, "persistence")
     run_commands(server, advice)
     wait_until(lambda: shows_required_info(server, advice))
-    configuration.write_text("\n".join(re.findall(r"append\w+ (?:yes|always)", advice)))
+    write_settings(configuration, advice)
     server.restart()
 
     assert_data_and_lock_survive(server, lease)
     assert remedy(server, "persistence") == ""
+
+
+def test_persistence_remedy_keeps_data_and_lock_on_cluster(kind, remedy, tmp_path):
+    """The doctor checks only one node, but all nodes read the same configuration file."""
+    configuration = tmp_path / "redis.conf"
+    configuration.touch()
+    cluster = Cluster(kind, node_timeout=30_000)
+    try:
+        checked, *_, other = cluster.nodes
+        keys = [cluster.key_at(node, "data") for node in cluster.nodes]
+        lease = take(manager([cluster]), cluster.key_at(other), ttl=DAY, renew=False, timeout=HANG_TIMEOUT)
+        for node, key in zip(cluster.nodes, keys, strict=True):
+            node.admin.set(key, "precious")
+            node.admin.save()
+
+        advice = remedy(checked, "persistence")
+        changed = cluster.nodes if "every node" in advice.partition("CONFIG SET")[0] else [checked]
+        for node in changed:
+            run_commands(node, advice)
+        wait_until(lambda: all(shows_required_info(node, advice) for node in changed))
+        write_settings(configuration, advice)
+        for node in cluster.nodes:
+            node._args += ("--include", str(configuration))
+            node.restart()
+            wait_until(lambda: all(map(cluster._is_complete, cluster.nodes)), GOSSIP)
+
+        assert [cluster.get(key) for key in keys] == [b"precious"] * len(keys)
+        assert cluster.get(lease.name) == lease.key
+        assert_refused(manager([cluster]), lease.name, timeout=0)
+        assert [remedy(node, "persistence") for node in cluster.nodes] == [""] * len(keys)
+    finally:
+        cluster.stop()
 
 
 @pytest.mark.all_server_kinds

@@ -36,15 +36,16 @@ _USE_RESTART_GUARD = (
     "in all clients, set restart_guard (--restart-guard) to the longest TTL, min_hold or extension of any program, in "
     "seconds; after each restart or failover, the server then grants no locks for that long"
 )
+_ON_EVERY_NODE = "on every node, including any replicas"
 _ENABLE_AOF = (
     "if the server's data directory survives restarts, run CONFIG SET appendonly yes and CONFIG SET appendfsync always "
-    "on the running server, which slows every write\n"
-    "add them to the configuration file only after both succeed, and INFO shows aof_rewrite_in_progress:0 and "
-    "aof_rewrite_scheduled:0; editing the file sooner and restarting deletes all data"
+    f"{_ON_EVERY_NODE}; this slows every write\n"
+    "add them to the configuration file only after both succeed, and every node's INFO shows aof_enabled:1, "
+    "aof_rewrite_in_progress:0 and aof_rewrite_scheduled:0; editing the file sooner and restarting deletes all data"
 )
 _ENABLE_FSYNC = (
-    "if the server's data directory survives restarts, run CONFIG SET appendfsync always, which slows every write, and "
-    "update the configuration file"
+    f"if the server's data directory survives restarts, run CONFIG SET appendfsync always {_ON_EVERY_NODE}, and "
+    "update the configuration file; this slows every write"
 )
 _IGNORE_HINT = "if you use these client settings, pass --ignore {}, because the doctor cannot see them"
 
@@ -260,8 +261,8 @@ def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
                 f"evicts keys when memory is full: {policy}",
                 "locks are keys with a TTL, so a held lock can be evicted and then acquired by another client",
                 f"if the server is a cache, move the locks to a separate server, {_CHANGE_SERVERS}\n"
-                "otherwise, run CONFIG SET maxmemory-policy noeviction and update the configuration file, or use your "
-                "provider's settings; all writes and new locks then fail whenever memory is full",
+                f"otherwise, run CONFIG SET maxmemory-policy noeviction {_ON_EVERY_NODE}, and update the configuration "
+                "file, or use your provider's settings; all writes and new locks then fail whenever memory is full",
             )
         elif limit and int(server.info["used_memory"]) > limit * 0.9:
             yield Finding(
@@ -294,7 +295,8 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 "has not finished creating its append-only file",
                 "the server can only load a complete file",
-                "wait, and run the doctor again: until then, a restart with appendonly yes deletes all data",
+                "wait, and run the doctor again on every node: until then, a restart with appendonly yes "
+                "deletes all data",
             )
         elif fsync is None:
             yield _unknown_finding("persistence", server, "CONFIG is not allowed, so appendfsync is unknown")
