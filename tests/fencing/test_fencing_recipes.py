@@ -78,6 +78,16 @@ def test_postgres_rejects_stale_write(connect):
     check(lambda text, token: RECIPES["write_to_postgres"](connection, "report", text, token), lambda: body(connection))
 
 
+def test_postgres_commits_write_after_select(postgres, connect):
+    """On psycopg's default connection, a SELECT opens a transaction, in which `transaction()` is only a savepoint."""
+    next_holder = connect()
+    with postgres.connect() as connection:
+        RECIPES["write_to_postgres"](connection, "report", body(connection) + "appended", EARLIER)
+        for statement in re.findall(r"follow it with `(.*?)`", DOCUMENT):
+            exec(statement, {"connection": connection})
+        assert body(next_holder) == "appended"
+
+
 def test_postgres_rejects_concurrent_stale_write(connect):
     """The earlier holder's write waits for the later holder's transaction, and then sees the higher token."""
     later, rejected = connect(), threading.Event()
