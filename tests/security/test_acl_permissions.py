@@ -8,14 +8,24 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import redis
 
 from redlock import Redlock
 from redlock.cli import main
 from redlock.cli.facts import ACL_PERMISSIONS, BASIC
+from support.command import run_cli
 from support.locks import HANG_TIMEOUT, TTL_SECONDS, manager, take
 from support.servers import wait_until
+from support.topology import replicate
 
 ALL = {permission for permissions in ACL_PERMISSIONS.values() for permission in permissions.split()}
+PAGE = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
+
+
+def documented_rules():
+    """Return the ACL rules of the user in docs/security.md, apart from those that `user` always sets."""
+    (rules,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", PAGE)
+    return set(rules.split())
 
 
 def user(server, permissions):
@@ -101,11 +111,34 @@ USES = dict(
 
 
 def test_documented_permissions_match_doctor():
-    page = (Path(__file__).parents[2] / "docs" / "security.md").read_text()
-    (table,) = re.findall(r"^\| Feature .*?\n\n", page, re.MULTILINE | re.DOTALL)
+    (table,) = re.findall(r"^\| Feature .*?\n\n", PAGE, re.MULTILINE | re.DOTALL)
     assert dict(re.findall(r"^\| (.*) \| `(.*)` \|$", table, re.MULTILINE)) == ACL_PERMISSIONS
-    (rule,) = re.findall(r"ACL SETUSER leaser on >password ~lock:\* (.*)", page)
-    assert set(rule.split()) == ALL | {"+info", "+config|get"}
+    assert documented_rules() == ALL | {"~redlock::failover*", "+info"}
+
+
+@pytest.mark.all_server_kinds
+def test_documented_user_cannot_read_passwords(spawn):
+    server = spawn("--masterauth", "secret", password="secret")
+    with redis.Redis.from_url(user(server, documented_rules())) as client:
+        for command in ("CONFIG GET requirepass", "CONFIG GET masterauth", "ACL LIST", "ACL GETUSER default"):
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                client.execute_command(*command.split())
+        assert "secret" not in str(client.info("everything"))
+
+
+@pytest.mark.all_server_kinds
+def test_documented_user_locks_with_restart_guard_after_failover(spawn):
+    """Each `redlock run` is a new process, which must read the time of the failover from the server."""
+    master, replica = spawn(), spawn()
+    replicate(master, replica)
+    url = user(replica, documented_rules())
+    replica.admin.replicaof("NO", "ONE")
+
+    def lock_in_new_process():
+        return run_cli("--redis", url, "lock", "lock:a", "1s", "--restart-guard=1s", "--retry-count=0")[0]
+
+    assert lock_in_new_process() == 3
+    wait_until(lambda: lock_in_new_process() == 0, 3 * HANG_TIMEOUT, "the end of the quarantine")
 
 
 @pytest.mark.all_server_kinds

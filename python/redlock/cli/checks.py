@@ -384,7 +384,8 @@ def _check_acl(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 f"does not grant the user {' '.join(missing)}",
                 f"these permissions are required for: {'; '.join(features)}",
-                "grant them with ACL SETUSER; if the user is restricted to a key pattern, pass a matching --name",
+                f"grant them with ACL SETUSER {_ON_EVERY_NODE}, and update the configuration or ACL file\n"
+                "if the user is restricted to a key pattern, pass a matching --name",
             )
 
 
