@@ -266,7 +266,7 @@ def _wait_for_group(child: Child, signals: Signals, kill_at: float) -> None:
 
 def _warn_if_unkillable(out: Output, child: Child, name: str) -> None:
     if child.belongs_to_another_user():
-        advice = "use `sudo --preserve-env=REDLOCK_URLS,REDLOCK_PREFIX redlock run`"
+        advice = "use `sudo --preserve-env=REDLOCK_PREFIX redlock run --urls-file FILE`"
         out.warn(f"error: {name}: another user's processes are still running without the lock; {advice}")
 
 
