@@ -199,7 +199,7 @@ Run a command while holding a lock. The lock is renewed while COMMAND runs and r
 Signals are forwarded to COMMAND's process group. If the lock is lost or about to expire, for example
 because Redis is unreachable, that group receives SIGTERM, then SIGKILL after --kill-after. The same
 happens if `redlock run` itself is killed, and when --max-hold elapses. After --max-hold, the lock is
-held until the whole group has exited or been killed.
+held until the whole group has exited or been killed, unless `redlock run` is killed or paused.
 
 Other processes that outlive COMMAND, or leave its process group, keep running without the lock. In a
 script, start the job with `exec`, and not in a pipeline. For a time limit, use --max-hold instead of
@@ -207,7 +207,8 @@ script, start the job with `exec`, and not in a pipeline. For a time limit, use 
 
 environment of COMMAND:
     REDLOCK_NAME     lock name, without the prefix
-    REDLOCK_KEY      lock value: the secret KEY for `redlock extend` and `redlock unlock`
+    REDLOCK_KEY      lock value: the secret KEY for `redlock extend` and `redlock unlock`, which
+                     don't support --permits
     REDLOCK_TOKEN    fencing token, with --fencing
     REDLOCK_HOLDERS  identifies the holder of this lock and of each enclosing `redlock run`
     REDLOCK_URLS     inherited from `redlock run`, unless --hide-urls is given
