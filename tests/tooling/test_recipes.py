@@ -437,6 +437,16 @@ def test_prometheus_aggregates_all_workers(server, tmp_path, monkeypatch):
         wait_until(lambda: 'redlock_calls_total{outcome="acquired"} 3.0' in browser.get("/").text, LONG)
 
 
+def test_recommended_alerts_use_exported_series(server, tmp_path):
+    alerts = (DOCS / "monitoring.md").read_text().partition("alerts:")[2].partition("\n## ")[0]
+    series = re.findall(r"^- .*?`(.*?)`", alerts, re.MULTILINE)
+    assert series
+    application = "from prometheus_client import make_wsgi_app\napplication = make_wsgi_app()"
+    module(tmp_path / "shop.py", example("monitoring.md", "prometheus_client"), application)
+    with serving(tmp_path, "gunicorn", "--no-control-socket", "--bind=fd://{}", "shop:application") as browser:
+        wait_until(lambda: set(series) <= set(re.findall(r"^\S+", browser.get("/").text, re.MULTILINE)), LONG)
+
+
 def test_testing_guide_passes_without_server(tmp_path, monkeypatch):
     monkeypatch.setenv("REDIS_URL", "memory://")
     code = [block.code for block in SHOWN if block.page == "testing.md" and "fakeredis" not in block.code]
