@@ -535,6 +535,16 @@ def test_text_report(masters, capsys, monkeypatch):
     assert "\x1b" not in out
 
 
+@pytest.mark.parametrize("options", [[], ["--appendonly", "yes"]], ids=["default", "everysec"])
+def test_persistence_steps_fit_terminal_and_can_be_copied(spawn, run, options):
+    _, out, _ = run("doctor", "--samples=1", "--ignore=latency", spawn(*options).url)
+    lines = out.splitlines()
+    assert [line for line in lines if len(line) > 120 or line.endswith(" ")] == []
+    commands = [line.strip() for line in lines if "CONFIG" in line]
+    assert commands
+    assert commands == re.findall(r"CONFIG SET \w+ \w+", out)
+
+
 def test_ignoring_unknown_check_is_usage_error(capsys):
     with pytest.raises(SystemExit) as caught:
         main(["doctor", "redis://localhost:1", "--ignore", "everything"])

@@ -33,20 +33,26 @@ _CHANGE_SERVERS = (
     'adding or removing only one server per deployment (see "Change the list of servers" in the production checklist)'
 )
 _USE_RESTART_GUARD = (
-    "in all clients, set restart_guard (--restart-guard) to the longest TTL, min_hold or extension of any program, in "
-    "seconds; after each restart or failover, the server then grants no locks for that long"
+    "in all clients, set restart_guard (--restart-guard) to the longest TTL, min_hold or extension of any program,\n"
+    "in seconds; after each restart or failover, the server then grants no locks for that long"
 )
 _ON_EVERY_NODE = "on every node, including any replicas"
-_ENABLE_AOF = (
-    "if the server's data directory survives restarts, run CONFIG SET appendonly yes and CONFIG SET appendfsync always "
-    f"{_ON_EVERY_NODE}; this slows every write\n"
-    "add them to the configuration file only after both succeed, and every node's INFO shows aof_enabled:1, "
-    "aof_rewrite_in_progress:0 and aof_rewrite_scheduled:0; editing the file sooner and restarting deletes all data"
-)
-_ENABLE_FSYNC = (
-    f"if the server's data directory survives restarts, run CONFIG SET appendfsync always {_ON_EVERY_NODE}, and "
-    "update the configuration file; this slows every write"
-)
+_PERSISTENCE_STEPS = "if the server's data directory survives restarts, follow these steps, which slow every write:"
+_ENABLE_AOF = f"""{_PERSISTENCE_STEPS}
+1. {_ON_EVERY_NODE}, run:
+     CONFIG SET appendonly yes
+     CONFIG SET appendfsync always
+2. if both succeed, wait until every node shows aof_enabled:1, aof_rewrite_in_progress:0 and
+   aof_rewrite_scheduled:0 in the output of:
+     INFO persistence
+3. only then, set these in each configuration file (editing it sooner and restarting deletes all data):
+     appendonly yes
+     appendfsync always"""
+_ENABLE_FSYNC = f"""{_PERSISTENCE_STEPS}
+1. {_ON_EVERY_NODE}, run:
+     CONFIG SET appendfsync always
+2. set this in each configuration file:
+     appendfsync always"""
 _IGNORE_HINT = "if you use these client settings, pass --ignore {}, because the doctor cannot see them"
 
 
@@ -59,8 +65,8 @@ class Finding(NamedTuple):
         server: the affected server, or ``None`` if the finding applies to the whole deployment.
         message: what the check found. Printed after the server's name, if there is one.
         impact: why the finding matters.
-        remedy: how to fix the problem, with one step or alternative per line. Following it literally must neither lose
-            data nor give a lock two holders, and each line states its own cost or precondition.
+        remedy: how to fix the problem, in lines that are printed without wrapping. Following it literally must not lose
+            data, expose a secret or give a lock two holders, and each alternative states its cost or precondition.
     """
 
     check: str
@@ -278,6 +284,7 @@ def _check_eviction(deployment: Deployment) -> Iterator[Finding]:
 def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
     for server in deployment.reachable:
         guard = f"{_guard_remedy(server)}\n{_IGNORE_HINT.format('persistence')}"
+        alternative = f"\n\nor, instead of these steps:\n{guard}"
         fsync = (server.config or {}).get("appendfsync")
         if not int(server.info["aof_enabled"]):
             yield Finding(
@@ -286,7 +293,7 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 "has no append-only file",
                 "a restart loses held locks, which other clients can then acquire",
-                guard if server.config is None else f"{_ENABLE_AOF}\nor, {guard}",
+                guard if server.config is None else _ENABLE_AOF + alternative,
             )
         elif _is_creating_aof(server):
             yield Finding(
@@ -307,7 +314,7 @@ def _check_persistence(deployment: Deployment) -> Iterator[Finding]:
                 server.name,
                 f"does not fsync every write: appendfsync {fsync}",
                 "a power failure loses recently acquired locks, which other clients can then acquire",
-                f"{_ENABLE_FSYNC}\nor, {guard}",
+                _ENABLE_FSYNC + alternative,
             )
 
 

@@ -93,7 +93,7 @@ def _format_finding(finding: Finding, server_names: Sequence[str], *, color: boo
     if finding.remedy:
         first, *others = finding.remedy.splitlines()
         lines.append(f"    fix: {first}")
-        lines += [f"         {line}" for line in others]
+        lines += [f"         {line}".rstrip() for line in others]
     return lines
 
 
