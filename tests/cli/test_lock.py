@@ -130,7 +130,7 @@ def test_urls_from_environment(masters, separator, run):
 def test_sentinel_url_is_not_split_at_commas(scheme, run):
     env = {"REDLOCK_URLS": f"{scheme}+sentinel://127.0.0.1:1,127.0.0.1:2/service,{scheme}://127.0.0.1:3"}
     code, out, _ = run("--json", "status", "r", env=env)
-    names = [each["server"] for each in json.loads(out)["servers"]]
+    names = [each["server"] for each in json.loads(out)["replies"]]
     assert (code, names) == (3, ["sentinel(service)@127.0.0.1:1,127.0.0.1:2/0", "127.0.0.1:3/0"])
 
 

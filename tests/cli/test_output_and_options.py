@@ -142,11 +142,11 @@ def test_json_for_lock_and_unlock(masters, run_json, timed):
     if timed:
         assert facts["validity_ms"] > 19_000
     code, refused = run_json(*urls(servers), "lock", "r", TTL, "--retry-count=0")
-    assert (code, refused["error"]) == (1, "not acquired")
-    assert {each["reply"] for each in refused["servers"]} <= {"granted", "refused", "not asked", "not awaited"}
-    assert run_json(*urls(servers), "unlock", "r", "wrong")[1]["error"] == "not held"
+    assert (code, refused["error"]) == (1, "contended")
+    assert {each["reply"] for each in refused["replies"]} <= {"granted", "refused", "not asked", "not awaited"}
+    assert run_json(*urls(servers), "unlock", "r", "wrong")[1]["error"] == "not-held"
     code, released = run_json(*urls(servers), "unlock", "r", facts["key"])
-    assert (code, released["released"]) == (0, True)
+    assert (code, released["released"], len(released["replies"])) == (0, True, 3)
 
 
 def test_json_for_outage_and_invalid_url(masters, run_json):
@@ -154,11 +154,11 @@ def test_json_for_outage_and_invalid_url(masters, run_json):
     for server in servers:
         server.kill()
     code, facts = run_json(*urls(servers), "lock", "r", TTL, "--retry-count=0")
-    assert (code, facts["error"]) == (3, "cannot use a majority of the Redis servers")
-    assert [each["server"] for each in facts["servers"]] == [address(server) for server in servers]
+    assert (code, facts["message"]) == (3, "cannot use a majority of the Redis servers")
+    assert [each["server"] for each in facts["replies"]] == [address(server) for server in servers]
     code, facts = run_json("--redis", "http://h", "status", "r")
     assert code == 2
-    assert facts["error"].startswith("server 1 of 1: unsupported URL scheme; expected one of")
+    assert facts["message"].startswith("server 1 of 1: unsupported URL scheme; expected one of")
 
 
 def test_urls_from_file(masters, tmp_path, run_json):

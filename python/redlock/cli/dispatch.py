@@ -7,7 +7,6 @@ CLI.
 from __future__ import annotations
 
 import importlib
-import json
 import logging
 import os
 import signal
@@ -69,7 +68,7 @@ def _run_and_report_errors(options: argparse.Namespace) -> int:
     try:
         return _run_subcommand(options)
     except (Warning, CannotObtainLock, TypeError, ValueError, OverflowError) as error:
-        Output(options).error(str(error))
+        Output(options).error("usage", str(error))
         return USAGE
     except KeyboardInterrupt as interruption:
         # Our signal handlers pass the signal's number. Python's own handler for SIGINT passes nothing.
@@ -120,9 +119,9 @@ class _WarningHandler(logging.Handler):
         text = record.getMessage()
         event = getattr(record, "redlock_event", None)
         if event in {"waiting", "unanswered_release", "short_ttl"}:
-            write(json.dumps({"warning": text}) if self._out.json else f"warning: {text}", sys.stderr)
+            self._out.warn(text)
         elif event == "duplicate_server" and not self._has_reported_duplicate:
-            self._out.warn(f"warning: {text}")
+            self._out.warn(text)
             self._has_reported_duplicate = True
 
 

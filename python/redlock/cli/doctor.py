@@ -56,7 +56,8 @@ def _server_as_json(server: Facts) -> dict[str, Any]:
         "clock_offset_ms": server.offset_ms,
         "p50_ms": percentile(server.round_trips_ms, 50),
         "p99_ms": percentile(server.round_trips_ms, 99),
-        "error": server.error,
+        "error": None if server.error is None else "unavailable",
+        "message": server.error,
     }
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from typing import Literal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -17,6 +18,21 @@ SUCCESS = 0
 FAILURE = 1
 USAGE = 2
 OUTAGE = 3
+
+# The values of ``error`` in JSON output. They are public API, and must match docs/cli.md.
+ErrorCode = Literal[
+    "contended",
+    "unavailable",
+    "fencing-unavailable",
+    "not-held",
+    "lost",
+    "max-hold",
+    "cannot-run",
+    "not-a-lock",
+    "not-confirmed",
+    "new-holder",
+    "usage",
+]
 
 CONTENDED = "the lock is already held"
 NO_MAJORITY = "cannot use a majority of the Redis servers"
@@ -40,13 +56,17 @@ class Output:
     def info(self, text: str) -> None:
         """Print a routine message, such as a lock conflict, to stderr. Suppressed by ``--quiet`` and ``--json``."""
         if not self.quiet:
-            self.warn(text)
+            self.plain(text)
 
-    def warn(self, text: str, servers: Iterable[tuple[str, str]] = ()) -> None:
+    def plain(self, text: str, replies: Iterable[tuple[str, str]] = ()) -> None:
         """Print a message and each server's reply to stderr. Suppressed by ``--json``, but not by ``--quiet``."""
         if not self.json:
-            reply_lines = [f"  {server}: {reply}" for server, reply in servers]
+            reply_lines = [f"  {server}: {reply}" for server, reply in replies]
             write("\n".join([text, *reply_lines]), sys.stderr)
+
+    def warn(self, text: str, label: str = "warning") -> None:
+        """Print a warning to stderr: as a JSON object with ``--json``, otherwise after ``label``. Never suppressed."""
+        write(json.dumps({"warning": text}) if self.json else f"{label}: {text}", sys.stderr)
 
     def result(self, fields: dict[str, Any], text: str = "") -> None:
         """Print the result: ``fields`` with ``--json``, otherwise ``text`` if non-empty."""
@@ -55,17 +75,19 @@ class Output:
         elif text:
             write(text, sys.stdout)
 
-    def error(self, text: str, servers: Sequence[tuple[str, str]] = (), **fields: Any) -> None:
-        """Print an error and each server's reply to stderr, or as a JSON object with an ``error`` key."""
-        self.warn(f"error: {text}", servers)
-        if self.json:
-            if servers:
-                fields["servers"] = replies_as_json(servers)
-            self.result({"error": text, **fields})
+    def failure(self, code: ErrorCode, message: str, replies: Iterable[tuple[str, str]] = (), **fields: Any) -> None:
+        """With ``--json``, print the result of a subcommand that failed. Otherwise, print nothing."""
+        self.result({"error": code, "message": message, **fields, "replies": replies_as_json(replies)})
 
-    def outage(self, name: str, servers: Sequence[tuple[str, str]]) -> int:
+    def error(self, code: ErrorCode, message: str, replies: Sequence[tuple[str, str]] = (), **fields: Any) -> None:
+        """Print an error and each server's reply to stderr, or as a :meth:`failure` with ``--json``."""
+        self.plain(f"error: {message}", replies)
+        self.failure(code, message, replies, **fields)
+
+    def outage(self, name: str, replies: Sequence[tuple[str, str]]) -> int:
         """Report that no majority of servers is usable, with each server's reply, and return the exit code."""
-        self.error(NO_MAJORITY if len(servers) > 1 else "cannot use the Redis server", servers, name=name)
+        message = NO_MAJORITY if len(replies) > 1 else "cannot use the Redis server"
+        self.error("unavailable", message, replies, name=name)
         return OUTAGE
 
 

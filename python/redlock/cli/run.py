@@ -13,7 +13,7 @@ from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLos
 from redlock._core.types import digest
 from redlock._redlock import now
 from redlock.cli import servers
-from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, replies_as_json, shell_exit_code
+from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, shell_exit_code
 from redlock.cli.process import POLL_INTERVAL, Child, Signals, Terminal, group_exists, running_watchdog, terminate
 from redlock.cli.status import describe_holder
 
@@ -59,7 +59,7 @@ def run(options: argparse.Namespace) -> int:
     """
     out = Output(options)
     if usage_error := _find_usage_error(options):
-        out.error(usage_error)
+        out.error("usage", usage_error)
         return USAGE
 
     manager = servers.create_manager(options)
@@ -183,11 +183,11 @@ def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namesp
         is_printed = not (out.quiet or out.json)
         conflict = _describe_conflict(manager, options, show_holder=is_printed)
         out.info(f"{options.name}: {conflict}")
-        out.result({"error": "contended", "name": options.name, "servers": replies_as_json(error.servers)})
+        out.failure("contended", conflict, error.servers, name=options.name)
         return int(options.conflict_exit_code)
     if not isinstance(error, FencingUnavailable):
         return out.outage(options.name, error.servers)
-    out.error("fencing tokens are unavailable", error.servers, name=options.name)
+    out.error("fencing-unavailable", "fencing tokens are unavailable", error.servers, name=options.name)
     return OUTAGE
 
 
@@ -196,7 +196,7 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
     try:
         child = Child(options.command, _child_environment(lease, options), Terminal())
     except OSError as error:
-        out.error(f"{options.command[0]}: {error.strerror}", name=options.name)
+        out.error("cannot-run", f"{options.command[0]}: {error.strerror}", name=options.name)
         raise SystemExit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE) from None
     try:
         return _supervise(out, child, lease, options, signals, watchdog)
@@ -267,7 +267,7 @@ def _wait_for_group(child: Child, signals: Signals, kill_at: float) -> None:
 def _warn_if_unkillable(out: Output, child: Child, name: str) -> None:
     if child.belongs_to_another_user():
         advice = "use `sudo --preserve-env=REDLOCK_PREFIX redlock run --urls-file FILE`"
-        out.warn(f"error: {name}: another user's processes are still running without the lock; {advice}")
+        out.warn(f"{name}: another user's processes are still running without the lock; {advice}", label="error")
 
 
 def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
@@ -288,12 +288,12 @@ def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_e
     code = shell_exit_code(child_exit.code)
     if lease.lost:
         reason = lease.lost.reason or "expired"
-        out.warn(f"error: {name}: the lock was lost ({reason}); the command exited with code {code}")
-        out.result({"name": name, "error": "lost", "reason": reason, "exit_code": code, "lost": reason})
+        message = f"{name}: the lock was lost ({reason}); the command exited with code {code}"
+        out.error("lost", message, name=name, reason=reason, exit_code=code)
         return LOST
     if child_exit.was_terminated:
-        out.warn(f"error: {name}: --max-hold elapsed, so the command was terminated; it exited with code {code}")
-        out.result({"name": name, "error": "max-hold", "reason": "--max-hold elapsed", "exit_code": code, "lost": None})
+        message = f"{name}: --max-hold elapsed, so the command was terminated; it exited with code {code}"
+        out.error("max-hold", message, name=name, exit_code=code)
         return LOST
-    out.result({"name": name, "exit_code": code, "lost": None})
+    out.result({"name": name, "exit_code": code})
     return child_exit.code
