@@ -38,8 +38,8 @@ impl ResolvesClientCert for NoCertificate {
     }
 }
 
-/// Returns the cryptography that rustls uses. See "TLS" in `docs/security.md` for its limit.
-#[expect(deprecated, reason = "ring lacks post-quantum key exchange, but aws-lc-rs would burden every source build")]
+/// Returns the cryptography that rustls uses. See "Design decisions" in `docs/design.md` for why this is ring.
+#[expect(deprecated, reason = "aws-lc-rs hung about one in a thousand children forked during TLS connection setup")]
 pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
