@@ -15,6 +15,8 @@ COMMIT = os.environ["GITHUB_SHA"]
 LINK = re.compile(r'(\]\(|^\[[^\]]+\]: |\bsrc=")(?!\w+:|#)([^\s")]+)', re.MULTILINE)
 # Matches the instructions for installing from a checkout. The rest of that section also applies to the package on PyPI.
 FROM_CHECKOUT = re.compile(r"^## Install\n.*?^Building requires .*?\n\n", re.MULTILINE | re.DOTALL)
+# Matches the instructions for running pytest, which also install from a checkout.
+RUNNING_TESTS = re.compile(r"^The Python tests are .*?^```\n\n", re.MULTILINE | re.DOTALL)
 INSTALL = f"""## Install
 
 Uninstall redlock-py first, because both packages provide the `redlock` module.
@@ -46,5 +48,5 @@ readme, project = Path("README.md"), Path("pyproject.toml")
 page, sections = FROM_CHECKOUT.subn(INSTALL, readme.read_text(encoding="utf-8"))
 if sections != 1:
     sys.exit('README.md must have exactly one "Install" section, with a paragraph that starts "Building requires".')
-readme.write_text(LINK.sub(absolute, page), encoding="utf-8")
+readme.write_text(LINK.sub(absolute, RUNNING_TESTS.sub("", page)), encoding="utf-8")
 project.write_text(project.read_text(encoding="utf-8") + URLS, encoding="utf-8")
