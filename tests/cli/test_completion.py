@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import pty
 import select
-import shutil
 import subprocess
 import sys
 
 import pytest
+
+from support.tools import require_program
 
 pytestmark = pytest.mark.one_python
 
@@ -28,9 +29,7 @@ LINES = {
 def script(request, tmp_path, run):
     """A file with the completion script of a shell. That shell must be installed."""
     shell = request.param
-    if not shutil.which(shell):
-        message = f"{shell} is not installed"
-        pytest.fail(message) if os.environ.get("CI") else pytest.skip(message)
+    require_program(shell)
     if shell == "bash" and subprocess.run([shell, "-c", "((BASH_VERSINFO >= 4))"], check=False).returncode:
         pytest.skip("shtab needs bash 4")
     code, out, err = run("completion", shell)

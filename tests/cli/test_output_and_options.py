@@ -15,6 +15,7 @@ from redlock.cli import durations, output, parser
 from redlock.cli.checks import CHECKS
 from support.command import WORDS, command, environment, run_cli, urls
 from support.locks import held, nothing_left
+from support.tools import require_modules
 
 pytestmark = pytest.mark.one_python
 
@@ -300,6 +301,7 @@ def test_every_subcommand_has_help(run):
 
 @pytest.mark.check
 def test_every_subcommand_has_man_page(run, tmp_path):
+    require_modules("argparse_manpage")
     root = Path(__file__).parents[2]
     subprocess.run([sys.executable, root / "docs" / "scripts" / "man.py", tmp_path], check=True)
     for name in parser.subcommands(parser.build()):

@@ -21,6 +21,7 @@ from support.locks import HANG_TIMEOUT, TTL, held, manager, nothing_left, occupy
 from support.proxy import syn_black_hole
 from support.scripted import OK, Action
 from support.servers import RESP2, wait_until
+from support.tools import skip_or_fail
 from support.topology import SERVICE, Sentinel
 
 pytestmark = pytest.mark.one_python
@@ -34,8 +35,7 @@ def redlock_py():
     """The path of an interpreter that has redlock-py."""
     python = os.environ.get("REDLOCK_PY_PYTHON", str(DEFAULT))
     if not Path(python).exists():
-        message = f"no redlock-py to compare with: {python} is missing; make .venvs/redlock-py/.installed"
-        pytest.fail(message) if os.environ.get("CI") else pytest.skip(message)
+        skip_or_fail(f"no redlock-py to compare with: {python} is missing; make .venvs/redlock-py/.installed")
     # PYTHONPATH may give both interpreters another redis-py, but must not give this package to redlock-py's.
     check = f"""if True:
         import importlib.metadata, redis, redlock

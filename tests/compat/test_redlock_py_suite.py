@@ -7,7 +7,6 @@ which Python 3.12 removed, so the subprocess that runs them restores the alias.
 from __future__ import annotations
 
 import fcntl
-import os
 import re
 import socket
 import subprocess
@@ -17,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from support.servers import wait_until
+from support.tools import skip_or_fail
 
 SUITE = Path(__file__).parents[1] / "vendor" / "redlock_py"
 PORT = 6379
@@ -50,9 +50,8 @@ def redis_at_localhost(spawn):
     with Path(__file__).open() as file:
         fcntl.flock(file, fcntl.LOCK_EX)  # another interpreter may run this at the same time
         if listens():
-            message = f"port {PORT}, which redlock-py's own tests need, is in use: stop the process that uses it"
-            # A developer may already run a Redis here. In CI, a test that did not run must not pass.
-            pytest.fail(message) if os.environ.get("CI") else pytest.skip(message)
+            # A developer may already run a Redis here.
+            skip_or_fail(f"port {PORT}, which redlock-py's own tests need, is in use: stop the process that uses it")
         server = spawn("--port", str(PORT), wait=False)
         wait_until(lambda: listens() or not server.alive, what="a server at localhost:6379")
         assert server.alive

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 import subprocess
 
@@ -13,6 +12,7 @@ from support.background import free_port
 from support.locks import HANG_TIMEOUT, TTL_SECONDS, take
 from support.scripted import address_of
 from support.tls import TlsProxy
+from support.tools import skip_or_fail
 from support.topology import Cluster, SentinelGroup
 
 
@@ -79,7 +79,7 @@ def twemproxy(tmp_path):
     """Puts twemproxy in front of a server, and returns its URL."""
     program = shutil.which("nutcracker") or shutil.which("/usr/sbin/nutcracker")
     if not program:
-        (pytest.fail if os.environ.get("CI") else pytest.skip)("needs twemproxy: the package nutcracker")
+        skip_or_fail("needs twemproxy: the package nutcracker")
     processes = []
 
     def start(server):

@@ -18,6 +18,7 @@ import pytest
 from support.background import free_port
 from support.locks import HANG_TIMEOUT, nothing_left
 from support.servers import wait_until
+from support.tools import skip_or_fail
 
 pytestmark = [
     pytest.mark.check,
@@ -141,6 +142,8 @@ def serving(source, servers, folder, *options):
 
 def assert_recycles_cleanly(source, servers, folder, *options):
     """Have uWSGI replace a worker, and check that its exit handlers finished and that no lock is left."""
+    if not UWSGI_PACKAGES.exists():
+        skip_or_fail("no gevent for uWSGI's Python: make .venvs/uwsgi/.installed")
     with serving(source, servers, folder, "--max-requests=2", "--min-worker-lifetime=0", *options) as get:
         pid = get("first")
         assert get("second") == pid

@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from support.tools import require_modules, require_program
+
 pytestmark = pytest.mark.check
 
 CI = Path(__file__).parents[2] / ".ci"
@@ -41,6 +43,7 @@ nested: ; "{CI}/total" 'rust | lint'
 
 
 def run_total(folder, *stages):
+    require_program("make")
     (folder / "test_it.py").write_text(SUITE)
     (folder / "Makefile").write_text(MAKEFILE)
     env = {"PATH": os.environ["PATH"], "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -100,6 +103,21 @@ def test_ci_reruns_only_timing_tests(tmp_path):
     assert "1 failed, 1 passed, 1 rerun" in output
 
 
+@pytest.mark.parametrize("require", [require_modules, require_program])
+@pytest.mark.parametrize("ci, outcome", [("true", pytest.fail.Exception), ("", pytest.skip.Exception)])
+def test_missing_tool_fails_only_in_ci(monkeypatch, require, ci, outcome):
+    monkeypatch.setenv("CI", ci)
+    with pytest.raises((pytest.fail.Exception, pytest.skip.Exception), match="nonexistent") as caught:
+        require("nonexistent")
+    assert caught.type is outcome
+
+
+@pytest.mark.parametrize("name", ["cc", "ip", "openssl", "valgrind"])
+def test_optional_program_is_installed(name):
+    """The tests that use these programs always skip without them, because they also run on other CI machines."""
+    require_program(name)
+
+
 @pytest.mark.parametrize(
     "tag, version, section, status",
     [
@@ -120,6 +138,7 @@ def test_release_versions_must_match(tag, version, section, status, tmp_path):
     [("exit 127", "Install Rust"), ("echo cargo 1.9.0", "Install Rust"), ("echo cargo 1.200.0", "Install Python")],
 )
 def test_make_names_missing_prerequisite(cargo, advice, tmp_path):
+    require_program("make")
     for name in ("Makefile", ".ci", "Cargo.toml", "Cargo.lock", "pyproject.toml", "src", "python"):
         (tmp_path / name).symlink_to(CI.parent / name)
     (tmp_path / "cargo").write_text(f"#!/bin/sh\n{cargo}\n")

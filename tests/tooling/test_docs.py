@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import inspect
 import re
 import subprocess
@@ -14,6 +13,7 @@ import pytest
 import redlock
 from redlock import instrumentation, otel, testing
 from support.pages import blocks, run
+from support.tools import require_modules
 
 pytestmark = pytest.mark.check
 
@@ -37,9 +37,7 @@ def addresses(servers):
 
 @pytest.mark.parametrize("name", [name for name, found in BLOCKS.items() if any(not each.reason for each in found)])
 def test_page_examples_run(name, masters):
-    for module in NEEDS.get(name, ()):
-        if importlib.util.find_spec(module) is None:
-            pytest.skip(f"{module} is in the group `check`, and not in this environment")
+    require_modules(*NEEDS.get(name, ()))
     run(PAGES[name], addresses(masters(5)))
 
 

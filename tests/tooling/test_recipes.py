@@ -22,11 +22,12 @@ import pytest
 from support.locks import manager
 from support.pages import blocks
 from support.servers import wait_until
+from support.tools import require_modules
 
-celery, httpx, *_ = [
-    pytest.importorskip(name, reason="`make check` runs the recipes")
-    for name in ("celery", "httpx", "apscheduler", "django", "django_redis", "fastapi", "gevent", "gunicorn", "uvicorn")
-]
+with contextlib.suppress(ModuleNotFoundError):  # reported by `_packages`
+    import celery
+    import httpx
+
 pytestmark = pytest.mark.check
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -47,6 +48,13 @@ def work(*_):
     record.decr("running")
     record.rpush("done", os.getpid())
 """
+
+
+@pytest.fixture(autouse=True)
+def _packages():
+    require_modules(
+        "celery", "httpx", "apscheduler", "django", "django_redis", "fastapi", "gevent", "gunicorn", "uvicorn"
+    )
 
 
 @pytest.fixture
