@@ -104,7 +104,7 @@ def test_forced_release_of_data_is_not_a_lock(masters, failure):
     assert failure([server], FORCE)["error"] == "not-a-lock"
 
 
-@pytest.mark.parametrize("answer, code", [("n", "not-confirmed"), ("y", "new-holder")])
+@pytest.mark.parametrize("answer, code", [("n", "declined"), ("y", "new-holder")])
 def test_prompt_has_code_for_each_refusal(masters, failure, monkeypatch, answer, code):
     servers = masters(1)
 

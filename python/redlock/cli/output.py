@@ -29,7 +29,7 @@ ErrorCode = Literal[
     "max-hold",
     "cannot-run",
     "not-a-lock",
-    "not-confirmed",
+    "declined",
     "new-holder",
     "usage",
 ]
