@@ -45,7 +45,7 @@ _ENABLE_AOF = f"""{_PERSISTENCE_STEPS}
 2. if both succeed, wait until every node shows aof_enabled:1, aof_rewrite_in_progress:0 and
    aof_rewrite_scheduled:0 in the output of:
      INFO persistence
-3. only then, set these in each configuration file (editing it sooner and restarting deletes all data):
+3. only then, set these in each configuration file (editing a file sooner and restarting deletes all data):
      appendonly yes
      appendfsync always"""
 _ENABLE_FSYNC = f"""{_PERSISTENCE_STEPS}
