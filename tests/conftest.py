@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import faulthandler
 import gc
-import importlib.util
 import os
 import platform
 import shlex
@@ -22,12 +21,13 @@ FAST_TESTS = "not (slow or timing or check)"  # the selection of `make test-pyth
 
 def _setup_message(missing: str) -> str:
     """Return the commands that set up this interpreter for the tests. They work in any directory."""
-    install = [sys.executable, "-m", "pip", "install"]
-    package = [] if importlib.util.find_spec("redlock") else [str(ROOT)]
+    pip = [sys.executable, "-m", "pip"]
     commands = [
-        [*install, "--upgrade", "pip"],  # --group requires pip 25.1
-        [*install, *package, "--group", f"{ROOT / 'pyproject.toml'}:test"],
+        [*pip, "install", "--upgrade", "pip"],  # --group requires pip 25.1
+        [*pip, "install", "--group", f"{ROOT / 'pyproject.toml'}:test"],
     ]
+    if "redlock._redlock" not in sys.modules:  # this package is missing, or redlock-py is in its place
+        commands += [[*pip, "uninstall", "--yes", "redlock-py"], [*pip, "install", str(ROOT)]]
     lines = "".join(f"\n    {shlex.join(command)}" for command in commands)
     return f"The tests need {missing}. To install everything that they need, run:\n{lines}\n"
 
