@@ -112,7 +112,7 @@ def test_missing_tool_fails_only_in_ci(monkeypatch, require, ci, outcome):
     assert caught.type is outcome
 
 
-@pytest.mark.parametrize("name", ["cc", "ip", "openssl", "valgrind"])
+@pytest.mark.parametrize("name", ["cc", "ip", "nsenter", "openssl", "unshare", "valgrind"])
 def test_optional_program_is_installed(name):
     """The tests that use these programs always skip without them, because they also run on other CI machines."""
     require_program(name)
