@@ -30,10 +30,12 @@ def replicate(master: Server, replica: Server) -> None:
 
 
 class Sentinel(Server):
-    """One sentinel. It saves its state in its configuration file."""
+    """One sentinel. It saves its state in its configuration file, which ends with the lines in ``config``."""
 
-    def __init__(self, kind: ServerKind, master: Server, password: str | None, down_after: int = NEVER_MS) -> None:
-        self._config_text = _sentinel_config(master, down_after, password)
+    def __init__(
+        self, kind: ServerKind, master: Server, password: str | None, down_after: int = NEVER_MS, config: str = ""
+    ) -> None:
+        self._config_text = _sentinel_config(master, down_after, password) + config
         super().__init__(kind, password=password)
 
     def _command(self) -> list[str]:
