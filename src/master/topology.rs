@@ -113,10 +113,14 @@ impl Topology {
         candidates.min_by_key(|&address| self.failed.iter().position(|failed| failed == address))
     }
 
-    /// Returns whether `address` is known only from a slot map, and the cluster has never redirected this client. Such
-    /// an address may be private to the cluster's network, and lead to an unrelated server here.
-    pub(super) fn is_only_announced(&self, address: &Address) -> bool {
-        !self.has_redirected && self.nodes.contains(address) && !self.seeds.contains(address)
+    /// Returns whether the server at `address` must be a cluster node, because the address may lead to an unrelated
+    /// server.
+    pub(super) fn expects_cluster_node(&self, address: &Address) -> bool {
+        // Until the cluster redirects this client, an address from a slot map may be private to the cluster's network.
+        let is_only_announced = !self.has_redirected && self.nodes.contains(address) && !self.seeds.contains(address);
+        // Once a node leaves, any server can get its IP address. A DNS name is only repointed on purpose.
+        let may_be_reassigned = !self.is_unknown() && address.is_ip();
+        is_only_announced || may_be_reassigned
     }
 
     /// Returns whether commands are routed to `address`. If not, connections to that address are no longer needed.

@@ -445,15 +445,90 @@ def test_promoted_replica_is_discovered_through_seed(kind):
         cluster.stop()
 
 
+# -- an address that leads to another server ---------------------------------------------------------------------------
+
+
+@pytest.fixture(params=["real", "without HELLO", "closing on HELLO"])
+def unrelated(request, spawn, scripted, make_proxy):
+    """A proxy in front of a server that is not a cluster node."""
+    hello = b"-ERR unknown command 'HELLO'\r\n" if request.param == "without HELLO" else Action.CLOSE
+    fake = scripted(lambda command: hello if command.name == "HELLO" else None)
+    return make_proxy(spawn() if request.param == "real" else fake)
+
+
+def repoint(proxy, server):
+    """Give the proxy's address to another server."""
+    proxy.target = (server.host, server.port)
+    proxy.reset()
+
+
+@pytest.mark.all_server_kinds
+def test_former_seed_does_not_grant_locks_while_cluster_is_down(kind, masters, make_proxy):
+    """After CLUSTERDOWN from the remaining nodes, the seed's IP address is the only one left to try."""
+    cluster, (standalone,) = Cluster(kind), masters(1)
+    try:
+        first, owner, failing = cluster.nodes
+        seed, key = make_proxy(first), cluster.key_at(owner)
+        dlm = manager([with_long_timeout(seed)])
+        assert dlm.lock(key, 10 * TTL)
+        repoint(seed, standalone)
+        failing.kill()
+        wait_until(lambda: all(node.admin.cluster("INFO")["cluster_state"] == "fail" for node in (first, owner)), 30)
+        assert dlm.lock(key, TTL) is False
+        assert len(seed.links) > 1
+        assert standalone.keys() == set()
+    finally:
+        cluster.stop()
+
+
+def test_unrelated_server_at_ip_address_of_seed_is_skipped(cluster, make_proxy, unrelated):
+    """The client was never redirected, so it still sends everything to the seed."""
+    seed, key = make_proxy(cluster.nodes[0]), cluster.key_at(cluster.nodes[0])
+    dlm = manager([with_long_timeout(seed)])
+    lock = dlm.lock(key, TTL)
+    repoint(seed, unrelated)
+    assert dlm.lock(key, TTL) is False
+    dlm.unlock(lock)
+    assert dlm.lock(key, TTL).key == cluster.get(key)
+    assert unrelated.links
+    assert unrelated.sets == 0
+
+
+@pytest.mark.slow
+def test_cluster_node_without_hello_is_accepted(spawn):
+    """As during an upgrade from Redis 5, only the seed identifies itself as a cluster node."""
+    seed, owner = spawn("--cluster-enabled", "yes"), spawn("--cluster-enabled", "yes", "--rename-command", "HELLO", "")
+    owner.admin.execute_command("CLUSTER", "ADDSLOTS", *range(SLOTS))
+    seed.admin.execute_command("CLUSTER", "MEET", owner.host, owner.port)
+    wait_until(lambda: all(node.admin.cluster("INFO")["cluster_state"] == "ok" for node in (seed, owner)), 30)
+    lock = manager([seed]).lock("r", TTL)
+    assert lock
+    assert owner.get("r") == lock.key
+
+
+def test_dns_name_can_be_repointed_to_standalone_server(cluster, masters, make_proxy):
+    (standalone,) = masters(1)
+    seed, key = make_proxy(cluster.nodes[0]), cluster.key_at(cluster.nodes[0])
+    dlm = Redlock([f"redis://localhost:{seed.port}?socket_timeout=5"])
+    dlm.unlock(dlm.lock(key, TTL))
+    repoint(seed, standalone)
+    assert dlm.lock(key, TTL).key == standalone.get(key)
+
+
+def test_standalone_server_listed_beside_cluster_can_reconnect(cluster, masters):
+    (standalone,) = masters(1)
+    dlm = manager([cluster, standalone])
+    assert dlm.lock("earlier", TTL)
+    standalone.restart()
+    lock = dlm.lock("r", TTL)
+    assert [cluster.get("r"), standalone.get("r")] == [lock.key] * 2
+
+
 # -- one shard behind a mapped port ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("unrelated_kind", ["real", "without HELLO", "closing on HELLO"])
-def test_unrelated_server_at_announced_address_is_rejected(interface, spawn, scripted, make_proxy, unrelated_kind):
+def test_unrelated_server_at_announced_address_is_rejected(interface, spawn, make_proxy, unrelated):
     """As in a container, the node announces a port that leads to another server from the client's point of view."""
-    hello = b"-ERR unknown command 'HELLO'\r\n" if unrelated_kind == "without HELLO" else Action.CLOSE
-    fake = scripted(lambda command: hello if command.name == "HELLO" else None)
-    unrelated = make_proxy(spawn() if unrelated_kind == "real" else fake)
     node = spawn("--cluster-enabled", "yes", "--cluster-announce-port", str(unrelated.port))
     node.admin.execute_command("CLUSTER", "ADDSLOTS", *range(SLOTS))
     wait_until(lambda: node.admin.cluster("INFO")["cluster_state"] == "ok", 30)
