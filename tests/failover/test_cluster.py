@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import inspect
+import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -792,6 +794,55 @@ def test_client_of_dead_cluster_costs_one_vote(kind, masters):
         if client:
             client.close()
         cluster.stop()
+
+
+class PrefixesKeys:
+    """A mixin for a cluster client that adds a prefix to every key."""
+
+    def execute_command(self, name, *args, **options):
+        keys = range(0)
+        if name in {"SET", "GET", "PTTL"}:
+            keys = range(1)
+        elif name == "MGET":
+            keys = range(len(args))
+        elif name == "EVAL":
+            keys = range(2, 2 + int(args[1]))
+        args = [f"app:{os.fsdecode(arg)}" if index in keys else arg for index, arg in enumerate(args)]
+        return super().execute_command(name, *args, **options)
+
+
+@pytest.fixture(params=["subclass", "address_remap"])
+def custom_cluster_manager(request, interface, cluster):
+    """A manager whose cluster client counts as a custom client."""
+    base = redis.asyncio.RedisCluster if interface.is_async else redis.RedisCluster
+    if request.param == "subclass":
+        client = type("Prefixing", (PrefixesKeys, base), {}).from_url(cluster.url)
+    elif "address_remap" in inspect.signature(base.__init__).parameters:
+        client = base.from_url(cluster.url, address_remap=lambda address: address)
+    else:
+        pytest.skip(f"redis-py {redis.__version__} has no option address_remap")
+    interface.close_later(client)
+    return interface.redlock([client])
+
+
+@pytest.mark.parametrize("name", ["r", "{r}"], ids=["many slots", "one slot"])
+def test_custom_cluster_client_inspects_and_frees_semaphore(custom_cluster_manager, cluster, caplog, name):
+    dlm = custom_cluster_manager
+    leases = [dlm.semaphore(name, 3, renew=False).acquire() for _ in range(3)]
+    assert sorted(holder.permit for holder in dlm.status(name).holders) == [1, 2, 3]
+    assert dlm.force_release(name) is True
+    nothing_left(cluster.nodes)
+    assert "cannot grant locks" not in caplog.text
+    for lease in leases:
+        with pytest.raises(LockLost):
+            lease.release()
+
+
+def test_custom_cluster_client_cannot_list_locks(custom_cluster_manager, caplog):
+    with pytest.raises(NotImplementedError, match="cannot list locks through a custom cluster client"):
+        custom_cluster_manager.locks()
+    assert custom_cluster_manager.lock("r", TTL)
+    assert "cannot grant locks" not in caplog.text
 
 
 # -- all together ------------------------------------------------------------------------------------------------------

@@ -85,6 +85,10 @@ class Interface:
         self._clients += clients
         return clients
 
+    def close_later(self, client: Any) -> None:
+        """Make `close` also close a client that the test has created."""
+        self._clients.append(client)
+
     def redlock(self, *args: Any, **options: Any) -> Any:
         """A manager, from the arguments of `Redlock`."""
         made = (AsyncRedlock if self.is_async else Redlock)(*args, **options)
