@@ -443,7 +443,7 @@ fn invalid_key_is_reported_but_not_leaked() {
     for (content, message) in [
         ("text", "expected an unencrypted PEM private key"),
         (&one_line, "expected an unencrypted PEM private key"),
-        (pkcs8, "the private key is encrypted"),
+        (pkcs8, "the private key is encrypted, but ssl_password is not set"),
         (pkcs1, "the private key is encrypted"),
         (&KeyPair::generate().unwrap().serialize_pem(), "the certificate does not match the client key"),
     ] {
