@@ -458,12 +458,6 @@ def unrelated(request, spawn, scripted, make_proxy):
     return make_proxy(spawn() if request.param == "real" else fake)
 
 
-def repoint(proxy, server):
-    """Give the proxy's address to another server."""
-    proxy.target = (server.host, server.port)
-    proxy.reset()
-
-
 @pytest.mark.all_server_kinds
 def test_former_seed_does_not_grant_locks_while_cluster_is_down(kind, masters, make_proxy):
     """After CLUSTERDOWN from the remaining nodes, the seed's IP address is the only one left to try."""
@@ -473,7 +467,7 @@ def test_former_seed_does_not_grant_locks_while_cluster_is_down(kind, masters, m
         seed, key = make_proxy(first), cluster.key_at(owner)
         dlm = manager([with_long_timeout(seed)])
         assert dlm.lock(key, 10 * TTL)
-        repoint(seed, standalone)
+        seed.repoint(standalone)
         failing.kill()
         wait_until(lambda: all(node.admin.cluster("INFO")["cluster_state"] == "fail" for node in (first, owner)), 30)
         assert dlm.lock(key, TTL) is False
@@ -488,7 +482,7 @@ def test_unrelated_server_at_ip_address_of_seed_is_skipped(cluster, make_proxy, 
     seed, key = make_proxy(cluster.nodes[0]), cluster.key_at(cluster.nodes[0])
     dlm = manager([with_long_timeout(seed)])
     lock = dlm.lock(key, TTL)
-    repoint(seed, unrelated)
+    seed.repoint(unrelated)
     assert dlm.lock(key, TTL) is False
     dlm.unlock(lock)
     assert dlm.lock(key, TTL).key == cluster.get(key)
@@ -513,7 +507,7 @@ def test_dns_name_can_be_repointed_to_standalone_server(cluster, masters, make_p
     seed, key = make_proxy(cluster.nodes[0]), cluster.key_at(cluster.nodes[0])
     dlm = Redlock([f"redis://localhost:{seed.port}?socket_timeout=5"])
     dlm.unlock(dlm.lock(key, TTL))
-    repoint(seed, standalone)
+    seed.repoint(standalone)
     assert dlm.lock(key, TTL).key == standalone.get(key)
 
 

@@ -108,6 +108,11 @@ class Proxy:
         """Send RST on every open client connection, as a machine does after a reboot, or on the ``newest`` only."""
         BACKGROUND_LOOP.run(self._end_links(rst=True, newest=newest))
 
+    def repoint(self, server: Server | Proxy) -> None:
+        """Give the proxy's address to another server, and reset the open connections."""
+        self.target = (server.host, server.port)
+        self.reset()
+
     def close(self) -> None:
         """Send FIN on every open client connection, as a server does when it closes idle ones."""
         BACKGROUND_LOOP.run(self._end_links(rst=False))
