@@ -1,4 +1,7 @@
-"""Passwords never appear in logs, reprs, exceptions, tracebacks or pickles, even after errors."""
+"""Passwords never appear in logs, reprs, exceptions, tracebacks or pickles, even after errors.
+
+`make test-redis-py-7` repeats these tests on a redis-py that shows the password in a client's repr.
+"""
 
 from __future__ import annotations
 
@@ -6,18 +9,22 @@ import gc
 import logging
 import pickle
 import re
-import subprocess
-import sys
 import traceback
+from unittest import mock
 
 import pytest
 import redis
+import redis.asyncio
+from redis.asyncio.retry import Retry as AsyncRetry
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from redlock import AsyncRedlock, Lock, QuorumUnavailable, Redlock
 from redlock._clients.redis_py.endpoints import endpoint_of
-from support.locks import TTL
+from support.clients import AsyncCustomClient, CustomClient
+from support.command import run_cli
+from support.locks import TTL, is_native
+from support.topology import SERVICE, Sentinel
 
 CANARY = "canary-5f3a"
 
@@ -133,17 +140,10 @@ def test_cli_does_not_leak_password(spawn, where):
     url = f"redis://:{CANARY}@{server.host}:{server.port}"
     before = ["--redis", url] if where == "argument" else []
     for words in (["lock", "r", "1000", "--retry-count=0"], ["unlock", "r", "key"]):
-        done = subprocess.run(
-            [sys.executable, "-m", "redlock", *before, *words],
-            env={"REDLOCK_URLS": url},
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
-        assert done.returncode == 3
-        assert "authentication failed" in done.stderr
-        assert CANARY not in done.stdout + done.stderr
+        code, out, err = run_cli(*before, *words, env={"REDLOCK_URLS": url})
+        assert code == 3
+        assert "authentication failed" in err
+        assert CANARY not in out + err
 
 
 def test_garbage_collection_does_not_leak_password(logged, capsys):
@@ -198,3 +198,109 @@ def test_auth_reply_is_not_quoted(interface, scripted, caplog, code, is_native):
     with pytest.raises(QuorumUnavailable) as caught:
         interface.redlock(items).mutex("r").acquire(timeout=0)
     assert "Secret" not in f"{caught.value} {caplog.text}"
+
+
+# -- Sentinel: redis-py's error quotes each sentinel's client ----------------------------------------------------------
+
+# Neither password contains the other, so masking one does not hide the other.
+MASTER_PASSWORD, SENTINEL_PASSWORD = f"master-{CANARY}", f"sentinel-{CANARY}"
+
+
+@pytest.fixture(params=["wrong", "down"])
+def failing_sentinel(request, masters, kind):
+    """A sentinel that rejects `SENTINEL_PASSWORD`, or is down."""
+    sentinel = Sentinel(kind, masters(1)[0], "another")
+    if request.param == "down":
+        sentinel.kill()
+    yield sentinel
+    sentinel.stop()
+
+
+def url_through(sentinel):
+    address = f"{sentinel.host}:{sentinel.port}"
+    return f"redis+sentinel://:{MASTER_PASSWORD}@{address}/{SERVICE}?sentinel_password={SENTINEL_PASSWORD}"
+
+
+def custom_client_through(sentinel, interface):
+    """A custom client without retries, which discovers its master through ``sentinel``."""
+    if interface.is_async:
+        discovery_class, client_class, retry = redis.asyncio.Sentinel, AsyncCustomClient, AsyncRetry(NoBackoff(), 0)
+    else:
+        discovery_class, client_class, retry = redis.Sentinel, CustomClient, Retry(NoBackoff(), 0)
+    options = {"password": SENTINEL_PASSWORD, "retry": retry}
+    discovery = discovery_class([(sentinel.host, sentinel.port)], sentinel_kwargs=options)
+    client = discovery.master_for(SERVICE, client_class, password=MASTER_PASSWORD, retry=retry)
+    for each in (client, *discovery.sentinels):
+        interface.close_later(each)
+    return client
+
+
+class Wrapper:
+    """Hides a client's `connection_pool`, and so the passwords that would be masked."""
+
+    def __init__(self, client):
+        self.set, self.eval = client.set, client.eval
+
+
+class AsyncWrapper:
+    """The same for asyncio."""
+
+    def __init__(self, client):
+        self._client = client
+
+    async def set(self, *args, **options):
+        return await self._client.set(*args, **options)
+
+    async def eval(self, *args):
+        return await self._client.eval(*args)
+
+
+@pytest.mark.parametrize("form", ["native", "custom client", "wrapper"])
+def test_sentinel_failure_does_not_leak_passwords(interface, failing_sentinel, logged, form):
+    item = url_through(failing_sentinel) if form == "native" else custom_client_through(failing_sentinel, interface)
+    if form == "wrapper":
+        item = AsyncWrapper(item) if interface.is_async else Wrapper(item)
+    dlm = interface.redlock([item], 1)
+    assert is_native(dlm) is (form == "native")
+
+    assert dlm.lock("r", TTL) is False
+    dlm.unlock(Lock(0, "r", b"key"))
+    with pytest.raises(QuorumUnavailable) as caught:
+        dlm.mutex("r").acquire(timeout=0)
+
+    error = caught.value
+    texts = [logged(), repr(dlm.stats()), repr(pickle.dumps(error)), *traceback.format_exception(error)]
+    assert CANARY not in "\n".join(texts)
+
+
+@pytest.mark.parametrize("interface", ["threads"], indirect=True)
+def test_unlock_instance_does_not_leak_sentinel_password(interface, failing_sentinel, logged):
+    dlm = Redlock([custom_client_through(failing_sentinel, interface)])
+    dlm.unlock_instance(dlm.servers[0], "r", b"key")
+    assert "Error unlocking resource" in logged()
+    assert CANARY not in logged()
+
+
+@pytest.mark.parametrize("options", [[], ["--json"]], ids=["text", "json"])
+@pytest.mark.slow
+@pytest.mark.one_python
+def test_doctor_does_not_leak_sentinel_password(failing_sentinel, options):
+    _, out, err = run_cli(*options, "doctor", env={"REDLOCK_URLS": url_through(failing_sentinel)})
+    assert "is unavailable" in out
+    assert CANARY not in out + err
+
+
+@pytest.mark.parametrize("start", ["", "a,db=", "a,host=", "a)>)>)>", "a\n"])
+@pytest.mark.parametrize("settings", ["password={},db=0,host=s1,port=1", "host=s1,port=1,password={}"])
+def test_password_in_quoted_client_is_masked_whole(settings, start):
+    """The message is that of redis-py 6.3 to 7.3, so that `make test` checks it on any version."""
+    connection = f"<redis.connection.Connection({settings.format(start + CANARY)})>"
+    failure = f"<redis.client.Redis(<redis.connection.ConnectionPool({connection})>)> - TimeoutError()"
+    client = mock.Mock()
+    client.set.side_effect = redis.ConnectionError(f"No master found for 'main' : {failure}, {failure}")
+    with pytest.raises(QuorumUnavailable) as caught:
+        Redlock([client]).mutex("r").acquire(timeout=0)
+    text = str(caught.value)
+    assert CANARY not in text
+    assert "host=s1,port=1" in text
+    assert "TimeoutError()" in text
