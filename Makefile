@@ -121,7 +121,7 @@ clean: ## remove all build artifacts and virtual environments
 # ---- individual steps of `test` and `check` ----
 
 LINT_STEPS := lint-python lint-words lint-actions check-groups | lint-rust
-PYTHON_STEPS := test-slow release test-matrix test-recipes test-oldest-redis-py test-dependents
+PYTHON_STEPS := test-slow release test-matrix test-recipes test-oldest-redis-py test-redis-py-7 test-dependents
 RUST_STEPS := test-schedules test-replies test-model test-simulation test-mutants test-script-model \
 	$(if $(OLDEST_RUST),check-oldest-rust)
 # These need an idle machine.
@@ -249,9 +249,9 @@ test-wheel: .venvs/redlock-py/.installed # run the Python tests against the rele
 test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py against our wheel; needs PyPI
 	$(BIN)/python -m pytest -m 'not timing' tests/dependents/dependents.py
 
-# PYTHONPATH makes the oldest redis-py shadow the ones in .venv and redlock-py's environment, including in subprocesses.
-WITH_OLDEST_REDIS_PY := packages=$$(ls -d "$(CURDIR)"/.venvs/oldest-redis-py/lib/*/site-packages/redis) \
-	&& PYTHONPATH=$${packages%/redis}
+# PYTHONPATH makes the redis-py in .venvs/$1 shadow those in .venv and redlock-py's environment, also in subprocesses.
+WITH_REDIS_PY = packages=$$(ls -d "$(CURDIR)"/.venvs/$1/lib/*/site-packages/redis) && PYTHONPATH=$${packages%/redis}
+WITH_OLDEST_REDIS_PY = $(call WITH_REDIS_PY,oldest-redis-py)
 
 test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the tests sensitive to the redis-py version
 	$(WITH_OLDEST_REDIS_PY) $(BIN)/python -m pytest $(PARALLEL) -m 'not (timing or check)' -k 'not uvloop' \
@@ -264,6 +264,9 @@ test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the te
 test-timing-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed release # test short timeouts on that version
 	$(WITH_OLDEST_REDIS_PY) $(RELEASE)/python -m pytest --numprocesses=2 -k short_timeouts \
 		tests/compat/test_differential.py tests/failover/test_sentinel.py
+
+test-redis-py-7: $(TESTABLE) .venvs/redis-py-7/.installed # check for leaks on a redis-py whose reprs show passwords
+	$(call WITH_REDIS_PY,redis-py-7) $(BIN)/python -m pytest tests/security/test_secrets.py
 
 include .ci/platforms.mk
 
