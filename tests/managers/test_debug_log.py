@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import threading
 import time
 
 import pytest
 
-from redlock import Redlock
+from redlock import Lease, Lock, Redlock
 from redlock._redlock import sync_debug_log
 from support.command import run_cli, urls
 from support.locks import TTL, TTL_SECONDS, take
@@ -73,6 +74,29 @@ def test_log_backlog_is_bounded_and_keeps_timestamps(masters, caplog, monkeypatc
     assert len(caplog.records) < 10_100
     (dropped,) = (record for record in caplog.records if "debug records were dropped" in record.message)
     assert dropped.created < end
+
+
+def test_lease_checks_do_not_flush_debug_records(masters, caplog, monkeypatch):
+    """If each check did, a slow handler would make one pass over the leases long enough to delay reporting a loss."""
+    dlm = Redlock([masters(1)[0].url])
+    records_at_check: list[int] = []
+
+    def refill_backlog(record):
+        if "round begins" in record.msg:
+            dlm.extend(Lock(0, "absent", b"key"), TTL)
+        return True
+
+    monkeypatch.setattr("redlock._core.registry.CHECK_INTERVAL", 0.05)
+    with contextlib.ExitStack() as stack, monkeypatch.context() as patch:
+        leases = [stack.enter_context(dlm.mutex(name)) for name in range(100)]
+        caplog.set_level(logging.DEBUG, "redlock")
+        patch.setattr(caplog.handler, "filters", [refill_backlog])
+        dlm.extend(Lock(0, "absent", b"key"), TTL)
+        patch.setattr(Lease, "_check_holder", lambda _: records_at_check.append(len(caplog.records)))
+        wait_until(lambda: len(records_at_check) >= len(leases))
+        first, *_, last = records_at_check[: len(leases)]
+        wait_until(lambda: len(caplog.records) > last, what="more records in the backlog")
+    assert last - first < len(leases)
 
 
 def test_handler_error_does_not_fail_lock(masters, caplog, monkeypatch):
