@@ -451,8 +451,11 @@ impl World {
         let ExtensionRecord { op, client, start, .. } = *extension;
         // Limits (guarantees.md): a loss is only reported if the replies show it in time, and the process is running.
         let finished_by = extension.local_start.after(Duration::from_nanos(self.plan.time_to_attempt()));
-        let had_time = self.plan.ttl_covers_latency(extension.ttl.ms)
-            && extension.valid_until.is_none_or(|until| finished_by < until);
+        // Limit (timeouts.md): a renewed lease is lost shortly before it expires, so later replies are not in time. For
+        // example, a three-second lease can't be extended with 100 ms left, even if its driver has yet to report that.
+        let knows_deadline = extension.valid_until.is_some();
+        let is_too_late = knows_deadline && finished_by >= extension.lost_at;
+        let had_time = self.plan.ttl_covers_latency(extension.ttl.ms) && !is_too_late;
         let was_paused = self.clients[client].total_paused > start.total_paused || self.is_paused(client);
         // Limit (guarantee 3): a release ends the lock, so the extension contacts no more masters.
         let is_released = extension.lock_state.status().is_releasing() || self.history.leases[&op].release.is_some();
