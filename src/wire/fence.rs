@@ -3,8 +3,8 @@
 //! For each lock, each master stores a *fence* under a separate key: the highest token that the master has accepted.
 //! The client proposes a token to all masters together with the lock, and a master only accepts a proposal greater than
 //! its fence. A token is valid once a strict majority has accepted it. Any two majorities share a master, so tokens are
-//! strictly increasing regardless of the clocks, which only make the first proposal likely to succeed. See
-//! `docs/internals/fencing-protocol.md`.
+//! strictly increasing regardless of the clocks, as long as the masters keep their fences. A master's clock stands in
+//! for a missing fence. See `docs/internals/fencing-protocol.md`.
 
 use std::time::Duration;
 

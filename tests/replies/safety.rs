@@ -511,6 +511,15 @@ fn second_token_exceeds_fence_of_every_name() {
     }
 }
 
+/// A master rejects a first token that is far ahead of its clock, and reports a lower fence. Falling back to that fence
+/// looks like a defense against a fast client, but the master's clock may be the wrong one. After a failover to a slow
+/// master that lacks the fence, tokens would then go backward, just when they matter most.
+#[test]
+fn second_token_exceeds_rejected_first_token() {
+    let too_far_ahead = "[1 0 $0]";
+    assert_eq!(fenced_token(&["r"], &[&[too_far_ahead]], &[&["[1 1 $2]"]]), Some(2));
+}
+
 #[test]
 fn second_token_needs_majority_of_acceptances() {
     for refusal in [TOKEN_TOO_LOW, LOCK_LOST, "-ERR failure"] {

@@ -12,7 +12,7 @@ local function clock(seconds)
     return string.format('%d%06d', math.max(1, time[1] + seconds), time[2])
 end
 
--- If the fence has expired or was lost, use the clock instead: the missing fence was no greater than the clock.
+-- If the fence has expired or was lost, use the clock instead, and assume that the missing fence was no greater.
 local fence = redis.call('GET', KEYS[2])
 if fence and not string.find(fence, '^[1-9]%d*$') then
     return redis.error_reply('ERR the fence key does not contain a valid fencing token')
