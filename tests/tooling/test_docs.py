@@ -88,6 +88,11 @@ def test_readme_has_no_hidden_code():
     assert not [block for block in BLOCKS["README.md"] if block.hidden]
 
 
+def test_readme_starts_with_demo_and_tests():
+    first_section = PAGES["README.md"].read_text().split("\n## ")[1]
+    assert re.findall(r"^make \w+", first_section, re.MULTILINE) == ["make demo", "make test"]
+
+
 def links(page):
     """The targets of a page's links and images."""
     return re.findall(r'(?:\]\(|^\[[^\]]+\]: |(?:src|href)=")([^\s")]+)', page.read_text(), re.MULTILINE)
@@ -111,6 +116,7 @@ def test_pypi_readme_has_pip_install_and_absolute_links(tmp_path):
     github = {"GITHUB_SERVER_URL": "https://example.org", "GITHUB_REPOSITORY": "a/b", "GITHUB_SHA": "c"}
     subprocess.run([sys.executable, ROOT / ".ci" / "pypi_readme.py"], cwd=tmp_path, env=github, check=True)
     assert re.findall(r"pip install .*|not on PyPI", readme.read_text()) == ["pip install redlock-rs"]
+    assert re.findall(r"pip install|Rust \d|\bmake\b", readme.read_text())[0] == "pip install"
     assert "The library is in beta" in readme.read_text()
     assert "Only Linux is tested natively" in readme.read_text()
     assert project.read_text().startswith('[project]\n\n[project.urls]\nSource = "https://example.org/a/b"\n')
