@@ -133,7 +133,6 @@ def public_names(module):
     for name in set(module.__all__) - {"__version__"}:
         thing = getattr(module, name)
         if isinstance(thing, type):
-            name = thing.__name__  # noqa: PLW2901 - an old name has no entry of its own
             ours = [kind for kind in thing.__mro__ if kind.__module__.startswith("redlock")]
             attributes = {each for kind in ours for each in (*vars(kind), *inspect.get_annotations(kind))}
             if issubclass(thing, Exception):
