@@ -110,7 +110,7 @@ async fn delete_resource(
     let resource = &lock_state.resources[resource_index];
     // `Master::call` runs the exchange once it has a connection, and again if the command has to be resent.
     let exchange = |connection: Connection| {
-        connection.record_release(lock_state);
+        connection.pending().record_release(lock_state);
         lock_state.begin_delete(index, resource_index);
         let now = master.now();
         async move {

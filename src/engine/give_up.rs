@@ -6,6 +6,7 @@ use crate::engine::Masters;
 use crate::engine::request::{Request, Vote, is_contended};
 use crate::error::Error;
 use crate::master::Master;
+use crate::master::event_log::Level;
 use crate::quorum;
 use crate::timing::REPLY_TIMEOUT;
 
@@ -29,9 +30,8 @@ pub(super) fn warn_if_too_slow(masters: &Masters, request: &Request, votes: &[Vo
 }
 
 fn warn_once(masters: &Masters, request: &Request, topic: &'static str, reason: &str) {
-    let Some(master) = masters.first() else { return };
     let name = request.target.display_name();
-    master.health().warn_once(topic, format!("cannot acquire lock '{name}': {reason} (the TTL is in milliseconds)"));
+    masters.event_log.warn_once(topic, format!("cannot acquire lock '{name}': {reason} (the TTL is in milliseconds)"));
 }
 
 /// Returns each master that has failed, with its error.
@@ -60,7 +60,9 @@ fn is_fault_of_master(master: &Master, error: &Error, request: &Request) -> bool
 /// Logs an error if failing masters prevented a quorum, unless that outage has already been logged as an error.
 pub(super) fn log_if_outage(masters: &Masters, request: &Request, votes: &[Vote]) {
     let failures = failures(masters, request, votes);
-    let Some(&(first, _)) = failures.first() else { return };
+    if failures.is_empty() {
+        return;
+    }
     let logged = masters.iter().filter(|master| master.health().is_outage_logged()).count();
     let prevent_quorum = |count| !quorum::is_possible(masters.len(), count, request.quorum);
     let is_new_outage = prevent_quorum(failures.len()) && !prevent_quorum(logged);
@@ -75,5 +77,9 @@ pub(super) fn log_if_outage(masters: &Masters, request: &Request, votes: &[Vote]
     }
     let name = request.target.display_name();
     let causes = causes.join("; ");
-    first.health().log_outage(format!("gave up on lock '{name}' without a majority of servers: {causes}"));
+    masters.event_log.push(
+        "outage",
+        Level::Error,
+        format!("gave up on lock '{name}' without a majority of servers: {causes}"),
+    );
 }

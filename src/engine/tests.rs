@@ -7,15 +7,13 @@ use crate::engine::Session;
 use crate::engine::request::{Request, Retry, Target};
 use crate::host::System;
 use crate::master::endpoint::{Address, Endpoint};
-use crate::master::health::Health;
+use crate::master::shared::SharedMasters;
 
-/// Returns a session with three unconnected masters, and each master's health record.
-pub(super) fn session() -> (Session, Vec<Arc<Health>>) {
-    let health = |_| Arc::new(Health::new(String::new(), Arc::default(), Arc::default()));
+/// Returns a session with three unconnected masters.
+pub(super) fn session() -> Session {
     let endpoint = |port| Arc::new(Endpoint::new(Address::Tcp { host: "a".into(), port }));
-    let health: Vec<_> = (0..3).map(health).collect();
-    let masters: Vec<_> = (1..4).map(endpoint).zip(health.iter().cloned()).collect();
-    (Session::new(&masters, Arc::default(), Arc::default(), Arc::new(System::default())), health)
+    let masters = SharedMasters::new(&[1, 2, 3].map(endpoint), Arc::default());
+    Session::new(&masters, Arc::default(), Arc::default(), Arc::new(System::default()))
 }
 
 /// Returns a request for the single resource `r`, with a 1 s TTL and three attempts.

@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     fn result_is_checked_before_long_wait() {
-        let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
+        let mut session = Session::without_masters(Arc::new(System::default()));
         let (send, receiver) = oneshot::channel();
         let mut send = Some(send);
         let wait = |_: &[Arc<Source>], _| {
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn last_interruption_is_returned() {
-        let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
+        let mut session = Session::without_masters(Arc::new(System::default()));
         let (send, receiver) = oneshot::channel();
         let mut send = Some(send);
         let mut reasons = vec!["last", "first"];
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn wait_is_capped() {
         for delay in [Some(Duration::from_secs(3600)), None] {
-            let mut session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
+            let mut session = Session::without_masters(Arc::new(System::default()));
             let mut waits = Vec::new();
             let operation = |context: SessionContext, cancel: Cancel| async move {
                 match delay {

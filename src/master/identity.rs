@@ -12,12 +12,10 @@ use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use redis::{Value, cmd};
 
-use crate::clock::Instant;
 use crate::error::Error;
 use crate::master::connection::{Connection, ServerIds};
-use crate::master::health::Health;
-use crate::master::quarantine::{Promotion, ServerIdentity};
-use crate::master::topology::{SlotRange, parse_slots};
+use crate::master::restarts::{Promotion, ServerIdentity};
+use crate::master::shared::SharedMaster;
 use crate::runtime::{Handle, lock};
 use crate::wire::script::{Reply, with_bulk_strings};
 
@@ -37,20 +35,17 @@ const GUARD_ON_CLUSTER: &str = "restart_guard cannot protect a cluster: a node c
 /// The error for a denied `INFO`. Without access to [`MARKER`], each new process would quarantine a promoted server.
 const GUARD_WITHOUT_INFO: &str = "restart_guard requires INFO; allow +info +pttl ~redlock::failover* in the user's ACL";
 
-/// The size limit for a `CLUSTER SLOTS` reply, in KiB. This is enough even if every slot is a separate range.
-const SLOT_MAP_KIB: usize = 8192;
-
 /// Queries and records the server's identity. Two masters with the same `run_id` are the same server.
 ///
 /// Without the restart guard, the query is sent only once, because a user without permission for `INFO` would fill the
 /// ACL log. With the guard, a denied query is an error.
-pub(super) async fn identify(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
-    if health.guards().restart {
-        return Box::pin(identify_in_full(query_ids(connection), connection, health, handle)).await;
+pub(super) async fn identify(connection: &Connection, shared: &SharedMaster, handle: &Handle) -> Result<(), Error> {
+    if shared.guards.restart {
+        return Box::pin(identify_in_full(query_ids(connection), connection, shared, handle)).await;
     }
-    if !health.is_identified() {
+    if !shared.restarts.is_identified() {
         let server = query_info(connection, "server").await.ok().and_then(|info| parse_identity(&info));
-        health.record_identity(server.as_ref(), handle.now());
+        shared.record_identity(server.as_ref(), handle.now());
     }
     Ok(())
 }
@@ -62,7 +57,7 @@ pub(super) async fn identify(connection: &Connection, health: &Health, handle: &
 pub(super) async fn identify_after<T>(
     exchange: impl Future<Output = Result<Reply<T>, Error>>,
     connection: &Connection,
-    health: &Health,
+    shared: &SharedMaster,
     handle: &Handle,
 ) -> Result<Reply<T>, Error> {
     let mut exchange = pin!(exchange);
@@ -72,7 +67,7 @@ pub(super) async fn identify_after<T>(
         let before = connection.commands_sent();
         let poll = exchange.as_mut().poll(cx);
         if connection.commands_sent() != before {
-            checks.push(check_identity(connection, health, handle));
+            checks.push(check_identity(connection, shared, handle));
         }
         // Polling a new check immediately queues its commands right behind those of the exchange.
         while let Poll::Ready(Some(check)) = checks.poll_next_unpin(cx) {
@@ -96,12 +91,12 @@ pub(super) async fn identify_after<T>(
 }
 
 /// Compares the server's IDs with those last seen on this connection, and runs [`identify_in_full`] if they differ.
-async fn check_identity(connection: &Connection, health: &Health, handle: &Handle) -> Result<(), Error> {
+async fn check_identity(connection: &Connection, shared: &SharedMaster, handle: &Handle) -> Result<(), Error> {
     let info = query_ids(connection).await?;
     if *lock(connection.server_ids()) == parse_ids(&info) {
         return Ok(());
     }
-    Box::pin(identify_in_full(ready(Ok(info)), connection, health, handle)).await
+    Box::pin(identify_in_full(ready(Ok(info)), connection, shared, handle)).await
 }
 
 /// Queries the `INFO` sections that contain the [`ServerIds`].
@@ -132,7 +127,7 @@ fn is_cluster(info: &Info) -> bool {
 async fn identify_in_full(
     info: impl Future<Output = Result<Info, Error>>,
     connection: &Connection,
-    health: &Health,
+    shared: &SharedMaster,
     handle: &Handle,
 ) -> Result<(), Error> {
     let info = info.await?;
@@ -143,7 +138,7 @@ async fn identify_in_full(
         .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
 
     let promotion = query_promotion(connection, &info).await;
-    health.record_identity(Some(&ServerIdentity { promotion, ..server }), handle.now());
+    shared.record_identity(Some(&ServerIdentity { promotion, ..server }), handle.now());
     *lock(connection.server_ids()) = parse_ids(&info);
     Ok(())
 }
@@ -179,36 +174,6 @@ async fn query_promotion(connection: &Connection, replication: &Info) -> Option<
         _ => 0,
     };
     Some(Promotion { id, age: Duration::from_millis(age_ms) })
-}
-
-/// A node's reply to `CLUSTER SLOTS`.
-pub(super) enum SlotsReply {
-    Ranges(Vec<SlotRange>),
-    /// An error reply. The node can still serve locks, so this does not count against the master's health.
-    Rejected(Error),
-}
-
-/// Queries a cluster node for the owners of all slots.
-pub(super) async fn query_slots(connection: &Connection) -> Result<SlotsReply, Error> {
-    let _expected = connection.expect_values(SLOT_MAP_KIB);
-    let reply = connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?;
-    match reply.extract_error() {
-        Ok(reply) => Ok(SlotsReply::Ranges(parse_slots(reply, connection.address()))),
-        Err(error) => Ok(SlotsReply::Rejected(error.into())),
-    }
-}
-
-/// Refreshes the slot map. Fails if another master belongs to the same cluster.
-pub(super) async fn refresh_topology(connection: &Connection, health: &Health, now: Instant) -> Result<(), Error> {
-    match query_slots(connection).await? {
-        SlotsReply::Ranges(ranges) => {
-            health.claim_nodes(ranges.iter().filter_map(|range| range.owner_id.as_deref()))?;
-            health.topology().record_map(ranges, now);
-        }
-        SlotsReply::Rejected(error) if error.is_transient() => {}
-        SlotsReply::Rejected(_) => health.topology().record_rejection(),
-    }
-    Ok(())
 }
 
 /// Queries one section of `INFO` and parses the `name:value` lines.

@@ -19,7 +19,7 @@ const DRIFT: f64 = 0.01;
 /// The allowance for the limited precision of server and client clocks.
 const PRECISION: Duration = Duration::from_millis(2);
 
-/// A manager's `restart_guard` and `min_replicas` settings.
+/// A pool's `restart_guard` and `min_replicas` settings.
 #[derive(Debug, Default)]
 pub struct Guards {
     /// Whether to ignore the votes of a master that may have lost data, for as long as a lost lock may still be held.
@@ -76,26 +76,6 @@ impl Guards {
     }
 }
 
-/// What a server reports about itself during the handshake.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ServerIdentity {
-    /// A random ID that changes every time the server starts.
-    pub run_id: String,
-    /// A lower bound on the server's uptime.
-    pub uptime: Duration,
-    /// The server's promotion to master, if the server is a former replica.
-    pub promotion: Option<Promotion>,
-}
-
-/// The promotion of a replica to master.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Promotion {
-    /// The replication ID, which changes on every promotion.
-    pub id: String,
-    /// A lower bound on the time since the promotion.
-    pub age: Duration,
-}
-
 /// An event in which a master may have lost locks, and when the event occurred. The master has all locks granted since
 /// then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,7 +90,12 @@ pub struct Quarantine {
 }
 
 impl Quarantine {
-    fn age(&self, now: Instant) -> Duration {
+    /// Creates a quarantine for an event that occurred `age` before `found_at`.
+    pub(super) const fn new(reason: QuarantineReason, age: Duration, found_at: Instant) -> Self {
+        Self { reason, found_at, age }
+    }
+
+    pub(super) fn age(&self, now: Instant) -> Duration {
         self.age.saturating_add(now.since(self.found_at))
     }
 
@@ -119,151 +104,5 @@ impl Quarantine {
     #[must_use]
     pub fn is_active(&self, guards: &Guards, now: Instant) -> bool {
         guards.restart && self.age(now) < guards.quarantine_period()
-    }
-}
-
-/// The server that a check found, and the time of that check.
-#[derive(Debug)]
-struct IdentityCheck {
-    server: ServerIdentity,
-    at: Instant,
-}
-
-/// The known restarts and failovers of one master.
-#[derive(Debug, Default)]
-pub struct MasterHistory {
-    last_check: Option<IdentityCheck>,
-    /// The quarantine that ends last. Not cleared on expiry.
-    latest: Option<Quarantine>,
-}
-
-impl MasterHistory {
-    /// Returns the currently active quarantine, if any.
-    #[must_use]
-    pub fn quarantine(&self, guards: &Guards, now: Instant) -> Option<Quarantine> {
-        self.latest.filter(|quarantine| quarantine.is_active(guards, now))
-    }
-
-    /// Starts a quarantine for an event that occurred `age` ago, unless an existing quarantine ends later. Returns
-    /// whichever applies.
-    pub fn start_quarantine(&mut self, reason: QuarantineReason, age: Duration, now: Instant) -> Quarantine {
-        if let Some(latest) = self.latest
-            && latest.age(now) < age
-        {
-            return latest;
-        }
-        let quarantine = Quarantine { reason, found_at: now, age };
-        self.latest = Some(quarantine);
-        quarantine
-    }
-
-    /// Compares `server` with the previously seen one. Returns a quarantine if the master may have lost data.
-    pub fn check_server(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
-        let previous = self.last_check.replace(IdentityCheck { server: server.clone(), at: now });
-        let run_id_quarantine = self.check_run_id(server, previous.as_ref(), now);
-
-        let known_promotion = previous.and_then(|check| check.server.promotion);
-        if let Some(promotion) = &server.promotion
-            && known_promotion.is_none_or(|known| known.id != promotion.id)
-        {
-            return Some(self.start_quarantine(QuarantineReason::Replaced, promotion.age, now));
-        }
-        run_id_quarantine
-    }
-
-    /// Starts a quarantine if `server` is a process that has not been seen before and may lack earlier locks.
-    fn check_run_id(
-        &mut self,
-        server: &ServerIdentity,
-        previous: Option<&IdentityCheck>,
-        now: Instant,
-    ) -> Option<Quarantine> {
-        if let Some(previous) = previous {
-            if previous.server.run_id == server.run_id {
-                return None;
-            }
-            // A process that was already running at the previous check is another server, not a restarted one.
-            if server.uptime > now.since(previous.at) {
-                return Some(self.start_quarantine(QuarantineReason::Replaced, Duration::ZERO, now));
-            }
-        }
-        Some(self.start_quarantine(QuarantineReason::Restarted, server.uptime, now))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(seconds: u64) -> Instant {
-        Instant::from_zero(Duration::from_secs(seconds))
-    }
-
-    fn server(run_id: &str, uptime: u64) -> ServerIdentity {
-        ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), promotion: None }
-    }
-
-    fn guards(ttl_ms: u64) -> Guards {
-        Guards::new(true, ttl_ms)
-    }
-
-    #[test]
-    fn long_running_master_is_not_quarantined() {
-        let quarantine = MasterHistory::default().check_server(&server("a", 500), at(1000)).unwrap();
-        assert!(!quarantine.is_active(&guards(10_000), at(1000)));
-    }
-
-    #[test]
-    fn server_uptime_may_exceed_client_uptime() {
-        let quarantine = MasterHistory::default().check_server(&server("a", 500), at(5)).unwrap();
-        assert!(!quarantine.is_active(&guards(60_000), at(5)));
-    }
-
-    #[test]
-    fn restart_quarantines_for_longest_ttl() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500), at(1000));
-        let quarantine = history.check_server(&server("b", 2), at(1010)).unwrap();
-        assert_eq!(quarantine.reason, QuarantineReason::Restarted);
-        assert!(quarantine.is_active(&guards(10_000), at(1010)));
-        assert!(quarantine.is_active(&guards(10_000), at(1018)), "quarantined for 10 s plus drift from 1008");
-        assert!(!quarantine.is_active(&guards(10_000), at(1019)));
-        assert!(!quarantine.is_active(&Guards::default(), at(1010)), "the guard is off");
-    }
-
-    #[test]
-    fn quarantine_of_most_recent_event_applies() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 0), at(1000));
-        history.check_server(&server("b", 5), at(2000));
-        assert!(history.quarantine(&guards(10_000), at(2005)).is_some(), "the second restart was at 1995");
-        history.start_quarantine(QuarantineReason::Replaced, Duration::from_secs(100), at(2001));
-        assert!(history.quarantine(&guards(10_000), at(2005)).is_some(), "an older event must not end the quarantine");
-    }
-
-    #[test]
-    fn longer_ttl_extends_quarantine() {
-        let guards = guards(1000);
-        let mut history = MasterHistory::default();
-        let quarantine = history.check_server(&server("a", 2), at(1000)).unwrap();
-        assert!(!quarantine.is_active(&guards, at(1000)));
-        guards.record_ttl(60_000);
-        assert!(quarantine.is_active(&guards, at(1058)));
-    }
-
-    #[test]
-    fn replacement_is_quarantined() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500), at(1000));
-        let quarantine = history.check_server(&server("b", 900), at(1010)).unwrap();
-        assert_eq!(quarantine.reason, QuarantineReason::Replaced);
-        assert!(quarantine.is_active(&guards(10_000), at(1020)));
-    }
-
-    #[test]
-    fn unchanged_server_is_not_quarantined() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500), at(1000));
-        assert_eq!(history.check_server(&server("a", 510), at(1010)), None);
     }
 }

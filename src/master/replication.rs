@@ -11,27 +11,27 @@ use redis::Value;
 
 use crate::error::Error;
 use crate::master::connection::{Connection, WaitReply};
-use crate::master::health::Health;
+use crate::master::shared::SharedMaster;
 use crate::runtime::lock;
 use crate::wire::script::unexpected;
 
 /// Tracks the replication of one vote. Without `min_replicas`, nothing is sent and every vote is confirmed.
 #[derive(Debug)]
 pub struct Replication<'a> {
-    health: &'a Health,
+    shared: &'a SharedMaster,
     /// The `WAIT` that follows the most recent command. Set by [`Self::track`] and taken by [`Self::confirm`].
     wait: Mutex<Option<WaitReply>>,
 }
 
 impl<'a> Replication<'a> {
-    pub(super) const fn new(health: &'a Health) -> Self {
-        Self { health, wait: Mutex::new(None) }
+    pub(super) const fn new(shared: &'a SharedMaster) -> Self {
+        Self { shared, wait: Mutex::new(None) }
     }
 
     /// Returns whether votes must be acknowledged by replicas.
     #[must_use]
     pub fn is_required(&self) -> bool {
-        self.health.guards().min_replicas > 0
+        self.shared.guards.min_replicas > 0
     }
 
     /// Runs `exchange`, following each of its commands with a `WAIT` in the same round trip. An exchange can send
@@ -42,7 +42,7 @@ impl<'a> Replication<'a> {
             let before = connection.commands_sent();
             let poll = exchange.as_mut().poll(cx);
             if self.is_required() && connection.commands_sent() != before {
-                *lock(&self.wait) = Some(connection.wait_for_replicas(self.health.guards().min_replicas));
+                *lock(&self.wait) = Some(connection.wait_for_replicas(self.shared.guards.min_replicas));
             }
             poll
         })
@@ -53,7 +53,7 @@ impl<'a> Replication<'a> {
     /// the server rejects `WAIT`.
     pub async fn confirm(&self) -> Result<(), Error> {
         let Some(wait) = lock(&self.wait).take() else { return Ok(()) };
-        let required = self.health.guards().min_replicas;
+        let required = self.shared.guards.min_replicas;
         let reply = wait.await.unwrap_or(Err(Error::Closed))?;
         let error = match reply {
             Value::Int(count) if count >= required.into() => return Ok(()),
@@ -65,7 +65,7 @@ impl<'a> Replication<'a> {
             }
             other => unexpected("WAIT", &other),
         };
-        self.health.record_error_reply(&error);
+        self.shared.health.record_error_reply(&error);
         Err(error)
     }
 }

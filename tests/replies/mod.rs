@@ -21,8 +21,8 @@ use redlock::engine::repair_queue::{Background, RepairQueue};
 use redlock::engine::request::{Held, Request, Retry, Target};
 use redlock::engine::{Session, SessionContext};
 use redlock::master::endpoint::{Address, Endpoint};
-use redlock::master::health::{EventLog, Health};
 use redlock::master::quarantine::Guards;
+use redlock::master::shared::SharedMasters;
 use redlock::quorum::majority;
 use redlock::wire::script::{Grant, UnlockScript};
 use tokio::sync::oneshot;
@@ -123,16 +123,10 @@ impl<'a> Harness<'a> {
 
     fn awaiting(masters: usize, steps: &'a [Step], repair_queue: Arc<RepairQueue>, guards: &Arc<Guards>) -> Self {
         let world = World::new(7);
-        let event_log = Arc::new(EventLog::default());
-        let endpoints: Vec<_> = (0..masters)
-            .map(|number| {
-                let port = u16::try_from(number).unwrap_or_default();
-                let endpoint = Arc::new(Endpoint::new(Address::Tcp { host: "made-up".into(), port }));
-                let health = Arc::new(Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(guards)));
-                (endpoint, health)
-            })
-            .collect();
-        let session = Session::new(&endpoints, Arc::default(), repair_queue, Arc::new(world.clone()));
+        let endpoint = |port| Arc::new(Endpoint::new(Address::Tcp { host: "made-up".into(), port }));
+        let endpoints: Vec<_> = (0..).take(masters).map(endpoint).collect();
+        let shared = SharedMasters::new(&endpoints, Arc::clone(guards));
+        let session = Session::new(&shared, Arc::default(), repair_queue, Arc::new(world.clone()));
         Self { world, session, masters, steps: steps.iter(), holds_handshake: vec![false; masters] }
     }
 

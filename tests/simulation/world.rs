@@ -14,8 +14,8 @@ use redlock::engine::Session;
 use redlock::engine::contention::ContentionTracker;
 use redlock::engine::repair_queue::RepairQueue;
 use redlock::master::endpoint::{Address, Endpoint};
-use redlock::master::health::{EventLog, Health};
 use redlock::master::quarantine::Guards;
+use redlock::master::shared::SharedMasters;
 
 use crate::simulation::Mutant;
 use crate::simulation::checks::Violation;
@@ -126,7 +126,7 @@ pub struct Client {
     pub clock: Arc<Clock>,
     /// The wall clock. Correct at the start of the run, and stepped later.
     pub wall: Arc<Clock>,
-    pub healths: Vec<(Arc<Endpoint>, Arc<Health>)>,
+    pub masters: SharedMasters,
     pub contention: Arc<ContentionTracker>,
     /// The repair queue of its sessions, except for the session of an event loop.
     pub repair_queue: Arc<RepairQueue>,
@@ -274,23 +274,18 @@ impl World {
 
     pub fn add_client(&mut self, client: usize) {
         let plan = self.plan.clients[client].clone();
-        let event_log = Arc::new(EventLog::default());
         let guards = Arc::new(match self.plan.violated_assumption {
             Some(ViolatedAssumption::DataLossWithRestartGuard) => Guards::new(true, self.plan.longest_ttl_ms()),
             Some(ViolatedAssumption::DataLossWithLearningGuard) => Guards::new(true, 0),
             _ => Guards::new(false, self.plan.longest_ttl_ms()),
         });
-        let healths = self.masters().map(|master| {
-            let endpoint = self.endpoint(master);
-            let health = Health::new(endpoint.to_string(), Arc::clone(&event_log), Arc::clone(&guards));
-            (Arc::new(endpoint), Arc::new(health))
-        });
+        let endpoints: Vec<_> = self.masters().map(|master| Arc::new(self.endpoint(master))).collect();
         let background = Background { client, actions: Arc::clone(&self.actions) };
         self.clients.push(Client {
             plan: plan.clone(),
             clock: Arc::new(Clock::new(&self.true_time, plan.ppm, plan.zero)),
             wall: Arc::new(Clock::new(&self.true_time, plan.ppm, SECOND)),
-            healths: healths.collect(),
+            masters: SharedMasters::new(&endpoints, guards),
             contention: Arc::default(),
             repair_queue: Arc::new(RepairQueue::new(Box::new(background))),
             idle: Vec::new(),
@@ -339,7 +334,7 @@ impl World {
         };
         self.slots.push(Slot {
             session: Session::new(
-                &self.clients[client].healths,
+                &self.clients[client].masters,
                 Arc::clone(&self.clients[client].contention),
                 repair_queue,
                 Arc::new(host),

@@ -11,12 +11,12 @@ use crate::engine::request::Cancel;
 use crate::engine::shared_lease::SharedLease;
 use crate::engine::{Session, SessionContext};
 use crate::lease::Reason;
-use crate::master::health::EventLog;
+use crate::master::event_log::EventLog;
 
 /// The due time of a job that must start right away. It is always in the past.
 pub(super) const IMMEDIATELY: Instant = Instant::from_zero(Duration::ZERO);
 
-/// Supplies the driver with sessions to one manager's masters.
+/// Supplies the driver with sessions to one pool's masters.
 pub trait SessionSource: Send + Sync {
     /// Creates a session that the caller may keep indefinitely.
     fn new_session(&self) -> Session;

@@ -33,7 +33,7 @@ pub(super) struct DriverSession {
     background: TaskCounter,
     /// Notified at process exit to cancel the operations that callers are waiting for.
     cancel_all: Arc<Notify>,
-    /// Whether the session was borrowed from the manager's pool and must be returned.
+    /// Whether the session was borrowed from the pool and must be returned.
     pub(super) is_borrowed: bool,
     /// How long to keep the session once idle. Starts at zero, and becomes [`IDLE_TIMEOUT`] with the first lease or
     /// operation, because another often follows. Repairs leave the timeout unchanged: a lingering thread would make

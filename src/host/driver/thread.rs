@@ -263,7 +263,7 @@ struct DriverWait {
 
 impl DriverThread {
     fn new(driver: &Arc<Driver>) -> io::Result<Self> {
-        let mut wake_session = Session::new(&[], Arc::default(), Arc::default(), Arc::new(System::default()));
+        let mut wake_session = Session::without_masters(Arc::new(System::default()));
         let socket_waker = wake_session.handle().effects().host_waker(wake_session.handle())?;
         wake_session.turn(); // start listening now, or the first wait would miss a wake-up
 

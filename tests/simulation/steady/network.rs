@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use redlock::engine::Session;
 use redlock::master::endpoint::{Address, Endpoint};
-use redlock::master::health::Health;
+use redlock::master::shared::SharedMasters;
 use redlock::wire::script::UNTRACK;
 
 use crate::simulation::host::{Action, Actions, Host, Socket, lock};
@@ -101,13 +101,12 @@ impl Network {
 
     /// Adds a client whose connection list starts with the server `first`.
     pub fn add_client(&mut self, first: usize) -> &Session {
-        let master = |offset: usize| {
+        let endpoint = |offset: usize| {
             let port = ((first + offset) % self.servers.len()).try_into().unwrap();
-            let endpoint = Endpoint::new(Address::Tcp { host: "master".into(), port });
-            let health = Health::new(endpoint.to_string(), Arc::default(), Arc::default());
-            (Arc::new(endpoint), Arc::new(health))
+            Arc::new(Endpoint::new(Address::Tcp { host: "master".into(), port }))
         };
-        let masters: Vec<_> = (0..self.servers.len()).map(master).collect();
+        let endpoints: Vec<_> = (0..self.servers.len()).map(endpoint).collect();
+        let masters = SharedMasters::new(&endpoints, Arc::default());
         let clock = Arc::new(Clock::new(&self.time, 0, 0));
         let host = Host {
             session: self.clients.len(),
