@@ -5,8 +5,8 @@ import contextvars
 
 from redlock._clients.delegate import Delegate
 from redlock._core.exceptions import MultipleRedlockException
+from redlock._core.process import start_thread
 from redlock._core.queries import Query, R
-from redlock._core.registry import start_thread
 from redlock._core.route import BaseRoute, BeforeWait
 from redlock._redlock import Operation, Outcome, is_collecting
 

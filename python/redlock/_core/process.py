@@ -1,0 +1,86 @@
+"""Starts background threads, and registers the fork handlers. See also ``src/python/process.rs``."""
+
+import _thread
+import contextlib
+import functools
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable
+
+from redlock._core.greenlets import native_thread_starter
+from redlock._redlock import close_unused, discard_inherited_state, is_subinterpreter, prepare_fork, resume_driver
+
+logger = logging.getLogger("redlock")
+
+# Seconds that the uWSGI master waits for a new thread to start.
+THREAD_START_TIMEOUT = 1.0
+
+
+@functools.cache
+def warn_if_subinterpreter() -> None:
+    """Warn, once, if the event thread would run in a subinterpreter, which it can outlive."""
+    if is_subinterpreter():
+        logger.warning(
+            "automatic renewal is not supported in a subinterpreter: the process may crash on exit without releasing "
+            "its locks; with mod_wsgi, give each app its own daemon process, then set WSGIApplicationGroup %{GLOBAL}"
+        )
+
+
+def call_and_log_errors(text: str, lease: object, function: Callable[..., object], *args: object) -> None:
+    """Call a background function and log any exception. Never raises, even if a log handler does."""
+    try:
+        function(*args)
+    except BaseException:
+        with contextlib.suppress(BaseException):
+            logger.exception(text, lease)
+
+
+def start_thread(target: Callable[[], object], name: str) -> None:
+    """Start a daemon thread, which does not delay interpreter exit.
+
+    Uses a single C call, because an exception in the middle of :meth:`threading.Thread.start` can leave a thread that
+    never runs.
+
+    Raises:
+        RuntimeError: The thread could not be started.
+    """
+    # Without thread support, uWSGI never releases the GIL between requests, and a worker hangs if it is forked while a
+    # thread is waiting for the GIL.
+    uwsgi = sys.modules.get("uwsgi")
+    if not getattr(uwsgi, "has_threads", True):
+        raise RuntimeError("can't start the thread that reports lost leases; start uWSGI with --enable-threads")
+
+    if start_native := native_thread_starter():
+        start_native(target, ())
+        return
+
+    starting = _thread.allocate_lock()
+    starting.acquire()
+    _thread.start_new_thread(_bootstrap, (target, name, starting.release))
+    # The uWSGI master may fork next, without running Python's hooks, so wait for the thread to start. Other callers
+    # must not wait, because they may be running an event loop.
+    if uwsgi and hasattr(uwsgi, "worker_id") and uwsgi.worker_id() == 0:
+        starting.acquire(timeout=THREAD_START_TIMEOUT)
+
+
+def _bootstrap(target: Callable[[], object], name: str, on_started: Callable[[], None]) -> None:
+    """Run ``target`` in a named thread. Called in a bootstrap thread, which signal handlers never interrupt."""
+    try:
+        threading.Thread(target=target, name=name, daemon=True).start()
+    except RuntimeError:  # cannot start a second thread, so use this one
+        on_started()
+        target()
+    else:
+        on_started()
+
+
+def _before_fork() -> None:
+    """Close unused connections, and stop the driver if it is the only other thread, to avoid Python's fork warning."""
+    close_unused()  # first, because this may start the driver
+    prepare_fork(pause=threading.active_count() == 1)
+
+
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(before=_before_fork, after_in_parent=resume_driver, after_in_child=discard_inherited_state)
