@@ -363,6 +363,17 @@ def test_listing_with_memory_servers_and_custom_clients(interface, masters, time
 # -- LockContended -----------------------------------------------------------------------------------------------------
 
 
+def test_contended_error_reports_holder_with_lowered_quorum(servers):
+    for server in servers[1:]:
+        server.kill()
+    servers[0].admin.set("r", "worker-7:redlock/web/7/1500/k", px=60_000)
+    dlm = Redlock([server.url for server in servers])
+    dlm.quorum = 1
+    assert dlm.status("r").owner == "worker-7"
+    # The holder lookup has 100 ms, so a busy machine may need several attempts.
+    wait_until(lambda: "is held by worker-7 (web:7)" in str(assert_refused(dlm, timeout=0.05)))
+
+
 @pytest.mark.timing
 @pytest.mark.parametrize("permits", [1, 3])
 def test_contended_error_reports_holder_and_age(interface, servers, permits):

@@ -8,7 +8,7 @@ from datetime import datetime, timezone
 from typing import Any, Literal, NamedTuple
 
 from redlock._core.types import digest, printable
-from redlock._redlock import SHARED_MARKER, Outcome, majority
+from redlock._redlock import SHARED_MARKER, Outcome
 
 # The format of a lease's lock value. See src/lock_value.rs.
 _LEASE_VALUE = re.compile(
@@ -227,9 +227,8 @@ def _build_holder(value: bytes | None, copies: Sequence[Entry], quorum: int) -> 
     )
 
 
-def majority_holders(outcome: Outcome) -> list[Holder]:
-    """Return the holders found on a majority of servers when an acquisition gave up, oldest first."""
-    quorum = majority(len(outcome.names))
+def quorum_holders(outcome: Outcome, quorum: int) -> list[Holder]:
+    """Return the holders found on at least ``quorum`` servers when an acquisition gave up, oldest first."""
     # The engine did not read TTLs, so treat every value in a lock format as a lock.
     entries = [entry._replace(ttl_ms=0) for entry in list_entries(outcome)]
     holders = holders_by_name(entries, quorum).values()
@@ -237,7 +236,7 @@ def majority_holders(outcome: Outcome) -> list[Holder]:
 
 
 def describe_holders(holders: Sequence[Holder]) -> str:
-    """Describe a non-empty result of :func:`majority_holders`: the oldest holder, and its age if known."""
+    """Describe a non-empty result of :func:`quorum_holders`: the oldest holder, and its age if known."""
     oldest = holders[0]
     if oldest.age is None:
         return str(oldest)
