@@ -17,9 +17,30 @@ const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 /// Marks the start of the holder information in a lock value.
 const TAG: &[u8] = b"redlock/";
 
+/// The maximum length of an owner label, in bytes.
+pub const MAX_OWNER: usize = 256;
+
+/// An upper bound on the length of a lease's lock value, in bytes.
+pub const MAX_LEN: usize = 900;
+
+/// Expands to [`RELEASED`] as a string literal, which `concat!` can put in a script.
+#[rustfmt::skip]
+macro_rules! released { () => { ":released" }; }
+pub(crate) use released;
+
+/// The suffix of a lock value that was released within its `min_hold`.
+pub const RELEASED: &[u8] = released!().as_bytes();
+
+/// Matches a value from [`with_holder`], and captures its fields. The syntax is that of Python's `re`, for bytes.
+pub const LEASE_PATTERN: &str = concat!(
+    r"(?:(?P<owner>[^\x00-\x1f]{1,256}?):)??",
+    r"redlock/(?P<host>[\w.-]*)/(?P<pid>\d{1,10})/(?P<since_ms>\d{1,13})/[\w.:@+=/-]{1,256}",
+);
+
+/// Matches a value from [`generate`] or redlock-py, unless it has 16 or more digits and so is unlikely to be random.
+pub const PLAIN_PATTERN: &str = r"(?!(?:\D*\d){16})[A-Za-z0-9]{22}";
+
 /// Builds the prefix that identifies the holder in a lock value: `[owner:]redlock/host/pid/`.
-///
-/// `redlock._core.status` parses this format.
 #[must_use]
 pub fn holder(owner: &[u8], host: &str, pid: u32) -> Vec<u8> {
     let host = host.replace(|letter: char| !letter.is_ascii_alphanumeric() && !".-".contains(letter), "_");

@@ -7,6 +7,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyDelta, PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
+use crate::lock_value::MAX_OWNER;
 use crate::python::arguments::{Object, duration, encode, short_repr, wrong_type};
 
 const NAMES: &str = "ttl, timeout, renew, min_hold, max_hold, fencing, owner, on_lost";
@@ -15,10 +16,6 @@ const DEFAULT_TTL: Duration = Duration::from_secs(30);
 
 /// A renewed lease never needs a TTL this long, so a plain number this large was probably meant as milliseconds.
 const SUSPICIOUS_TTL: Duration = Duration::from_secs(1000);
-
-/// The maximum length of `owner` in bytes. The owner is a short label, such as a host and process, stored on every
-/// server.
-const MAX_OWNER: usize = 256;
 
 /// Validated lock options. See `redlock.Redlock.mutex` for their meanings.
 #[pyclass(frozen, module = "redlock._redlock")]

@@ -8,19 +8,10 @@ from datetime import datetime, timezone
 from typing import Any, Literal, NamedTuple
 
 from redlock._core.types import digest, printable
-from redlock._redlock import SHARED_MARKER, Outcome
+from redlock._redlock import LEASE_PATTERN, PLAIN_PATTERN, RELEASED_SUFFIX, SHARED_MARKER, Outcome
 
-# The format of a lease's lock value. See src/lock_value.rs.
-_LEASE_VALUE = re.compile(
-    rb"(?:(?P<owner>[^\x00-\x1f]{1,256}?):)??"
-    rb"redlock/(?P<host>[\w.-]*)/(?P<pid>\d{1,10})/(?P<since_ms>\d{1,13})/"
-    rb"[\w.:@+=/-]{1,256}"
-)
-# The format of redlock-py's lock value: 22 random letters and digits. A value with 16 or more digits does not match,
-# because it is unlikely to be random.
-_PLAIN_VALUE = re.compile(rb"(?!(?:\D*\d){16})[A-Za-z0-9]{22}")
-# The suffix that the SHORTEN script appends to the lock value when a lock is released within its `min_hold`.
-RELEASED = b":released"
+_LEASE_VALUE = re.compile(LEASE_PATTERN)
+_PLAIN_VALUE = re.compile(PLAIN_PATTERN)
 
 
 class Entry(NamedTuple):
@@ -151,7 +142,7 @@ def is_lock(entry: Entry) -> bool:
     """Return whether a key looks like a lock created by this library or redlock-py. Such locks always have a TTL."""
     if entry.value is None or entry.ttl_ms is None:
         return False
-    is_plain = bool(_PLAIN_VALUE.fullmatch(entry.value.removesuffix(RELEASED)))
+    is_plain = bool(_PLAIN_VALUE.fullmatch(entry.value.removesuffix(RELEASED_SUFFIX)))
     return is_plain or entry.value == SHARED_MARKER or is_lease_value(entry.value)
 
 
@@ -176,10 +167,10 @@ def readers_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, list[H
 
 
 def _group_copies(entries: Iterable[Entry]) -> dict[tuple[bytes, bytes | None], list[Entry]]:
-    """Group the servers' copies of each lock by ``(name, value)``, ignoring the :data:`RELEASED` suffix."""
+    """Group the servers' copies of each lock by ``(name, value)``, ignoring :data:`RELEASED_SUFFIX`."""
     groups = defaultdict(list)
     for entry in entries:
-        value = None if entry.value is None else entry.value.removesuffix(RELEASED)
+        value = None if entry.value is None else entry.value.removesuffix(RELEASED_SUFFIX)
         groups[entry.name, value].append(entry)
     return groups
 
