@@ -60,9 +60,6 @@ fn is_fault_of_master(master: &Master, error: &Error, request: &Request) -> bool
 /// Logs an error if failing masters prevented a quorum, unless that outage has already been logged as an error.
 pub(super) fn log_if_outage(masters: &Masters, request: &Request, votes: &[Vote]) {
     let failures = failures(masters, request, votes);
-    if failures.is_empty() {
-        return;
-    }
     let logged = masters.iter().filter(|master| master.health().is_outage_logged()).count();
     let prevent_quorum = |count| !quorum::is_possible(masters.len(), count, request.quorum);
     let is_new_outage = prevent_quorum(failures.len()) && !prevent_quorum(logged);
