@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 use std::future::{poll_fn, ready};
 use std::pin::pin;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -35,19 +36,33 @@ const GUARD_ON_CLUSTER: &str = "restart_guard cannot protect a cluster: a node c
 /// The error for a denied `INFO`. Without access to [`MARKER`], each new process would quarantine a promoted server.
 const GUARD_WITHOUT_INFO: &str = "restart_guard requires INFO; allow +info +pttl ~redlock::failover* in the user's ACL";
 
-/// Queries and records the server's identity. Two masters with the same `run_id` are the same server.
+/// Queries and records the server's identity. Returns `None` for a cluster node, and for a server that hides it.
 ///
-/// Without the restart guard, the query is sent only once, because a user without permission for `INFO` would fill the
-/// ACL log. With the guard, a denied query is an error.
-pub(super) async fn identify(connection: &Connection, shared: &SharedMaster, handle: &Handle) -> Result<(), Error> {
+/// Without the restart guard, a hidden identity is queried only once, because a user without permission for `INFO`
+/// would fill the ACL log, and a proxy may close the connection. With the guard, a hidden identity is an error.
+pub(super) async fn identify(
+    connection: &Connection,
+    shared: &SharedMaster,
+    handle: &Handle,
+) -> Result<Option<ServerIdentity>, Error> {
+    let restarts = &shared.restarts;
     if shared.guards.restart {
-        return Box::pin(identify_in_full(query_ids(connection), connection, shared, handle)).await;
+        return Box::pin(identify_in_full(query_ids(connection), connection, shared, handle)).await.map(Some);
     }
-    if !shared.restarts.is_identified() {
-        let server = query_info(connection, "server").await.ok().and_then(|info| parse_identity(&info));
-        shared.record_identity(server.as_ref(), handle.now());
+    if restarts.is_identity_hidden.load(Ordering::Relaxed) {
+        return Ok(None);
     }
-    Ok(())
+    let info = query_ids(connection).await;
+    let server = info.as_ref().ok().and_then(parse_identity);
+    shared.record_identity(server.as_ref(), handle.now());
+
+    let server = server.filter(|_| !info.as_ref().is_ok_and(is_cluster));
+    let is_hidden = match info {
+        Ok(_) | Err(Error::Denied(_)) => server.is_none(),
+        Err(error) => error == Error::Closed && !restarts.are_visible(),
+    };
+    restarts.is_identity_hidden.fetch_or(is_hidden, Ordering::Relaxed);
+    Ok(server)
 }
 
 /// Runs an acquiring `exchange` and checks which server replied. An open connection is no proof of identity: a proxy
@@ -96,7 +111,7 @@ async fn check_identity(connection: &Connection, shared: &SharedMaster, handle: 
     if *lock(connection.server_ids()) == parse_ids(&info) {
         return Ok(());
     }
-    Box::pin(identify_in_full(ready(Ok(info)), connection, shared, handle)).await
+    Box::pin(identify_in_full(ready(Ok(info)), connection, shared, handle)).await.map(drop)
 }
 
 /// Queries the `INFO` sections that contain the [`ServerIds`].
@@ -115,7 +130,16 @@ fn parse_identity(info: &Info) -> Option<ServerIdentity> {
         .get("uptime_in_seconds")
         .and_then(|seconds| seconds.parse().ok())
         .map_or(Duration::MAX, |seconds: u64| Duration::from_secs(seconds.saturating_sub(1)));
-    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, promotion: None })
+    Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, promotion: parse_promotion(info) })
+}
+
+/// Returns the server's promotion, if the server is a former replica. A promoted master has a second replication ID,
+/// but does not report when it was promoted. Source: "Replication ID explained" in the Redis documentation.
+fn parse_promotion(info: &Info) -> Option<Promotion> {
+    let is_master = info.get("role")? == "master";
+    let has_second_id = info.get("master_replid2")?.bytes().any(|digit| digit != b'0');
+    let id = info.get("master_replid")?.clone();
+    (is_master && has_second_id).then_some(Promotion { id, age: Duration::ZERO })
 }
 
 fn is_cluster(info: &Info) -> bool {
@@ -129,35 +153,25 @@ async fn identify_in_full(
     connection: &Connection,
     shared: &SharedMaster,
     handle: &Handle,
-) -> Result<(), Error> {
+) -> Result<ServerIdentity, Error> {
     let info = info.await?;
     if is_cluster(&info) {
         return Err(Error::Denied(GUARD_ON_CLUSTER.into()));
     }
-    let server = parse_identity(&info)
+    let mut server = parse_identity(&info)
         .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
 
-    let promotion = query_promotion(connection, &info).await;
-    shared.record_identity(Some(&ServerIdentity { promotion, ..server }), handle.now());
+    if let Some(promotion) = &mut server.promotion {
+        promotion.age = query_promotion_age(connection, &promotion.id).await;
+    }
+    shared.record_identity(Some(&server), handle.now());
     *lock(connection.server_ids()) = parse_ids(&info);
-    Ok(())
+    Ok(server)
 }
 
-/// Returns the server's promotion, if the server is a former replica.
-///
-/// A promoted master has a second replication ID but does not report when it was promoted, so the first client to
-/// notice writes [`MARKER`]. If clients race or cannot access the key, the promotion merely appears more recent than it
-/// was.
-///
-/// Source: "Replication ID explained" in the Redis documentation.
-async fn query_promotion(connection: &Connection, replication: &Info) -> Option<Promotion> {
-    let is_master = replication.get("role")? == "master";
-    let has_second_id = replication.get("master_replid2")?.bytes().any(|digit| digit != b'0');
-    if !is_master || !has_second_id {
-        return None;
-    }
-    let id = replication.get("master_replid")?.clone();
-
+/// Returns how long ago the promotion with this `id` was first noticed, by the client that wrote [`MARKER`]. If clients
+/// race or cannot access the key, the promotion merely appears more recent than it was.
+async fn query_promotion_age(connection: &Connection, id: &str) -> Duration {
     let get = cmd("GET").arg(MARKER).take();
     let pttl = cmd("PTTL").arg(MARKER).take();
     let (marker, ttl) = join(connection.call(&get, None), connection.call(&pttl, None)).await;
@@ -168,12 +182,12 @@ async fn query_promotion(connection: &Connection, replication: &Info) -> Option<
         }
         // The marker is missing, or belongs to an earlier promotion.
         (Ok(Value::BulkString(_) | Value::Nil), Ok(Value::Int(_))) => {
-            _ = connection.call(cmd("SET").arg(MARKER).arg(&id).arg("PX").arg(MARKER_TTL_MS), None).await;
+            _ = connection.call(cmd("SET").arg(MARKER).arg(id).arg("PX").arg(MARKER_TTL_MS), None).await;
             0
         }
         _ => 0,
     };
-    Some(Promotion { id, age: Duration::from_millis(age_ms) })
+    Duration::from_millis(age_ms)
 }
 
 /// Queries one section of `INFO` and parses the `name:value` lines.

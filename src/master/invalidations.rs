@@ -5,8 +5,8 @@
 //! notification when a key read on that connection is modified, is deleted or expires.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use redis::{PushInfo, PushKind, Value};
 use tokio::sync::oneshot;
@@ -22,6 +22,8 @@ pub struct Invalidations {
     keys: Mutex<BTreeMap<Vec<u8>, Vec<oneshot::Sender<()>>>>,
     /// The number of messages received on subscribed channels. Each message invalidates a sentinel's last reply.
     pub(super) messages: AtomicUsize,
+    /// A flag that each of those messages sets.
+    pub(super) message_flag: OnceLock<Arc<AtomicBool>>,
 }
 
 /// A pending notification that a key has changed since the last read. Dropping this value cancels the watch.
@@ -54,7 +56,10 @@ impl Invalidations {
             }
             // The database was flushed.
             (PushKind::Invalidate, _) => self.invalidate_all(),
-            (PushKind::Message, _) => _ = self.messages.fetch_add(1, Ordering::Relaxed),
+            (PushKind::Message, _) => {
+                self.messages.fetch_add(1, Ordering::Relaxed);
+                self.message_flag.get().inspect(|flag| flag.store(true, Ordering::Relaxed));
+            }
             _ => {}
         }
     }

@@ -3,7 +3,8 @@
 //!
 //! A server runs one connection's commands in order. While an acquisition is pending, its release must therefore use
 //! the same connection, or wait for the reply. If the connection is closed first, the acquisition is *withdrawn*: a
-//! release is sent behind it. [`LockState`] decides which of these commands may be sent.
+//! release is sent behind it. [`LockState`] decides which of these commands may be sent, and `choose_deliveries` in
+//! `engine/release.rs` which session sends a release.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};

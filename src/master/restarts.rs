@@ -1,5 +1,8 @@
 //! Detects that a master restarted or failed over, by comparing each [identity](super::identity) that a server reports
-//! with the previous one. With the restart guard, either event starts a [quarantine](super::quarantine).
+//! with the previous one.
+//!
+//! Either event begins a new *incarnation* of the master, whose holders then check their leases. A recent one also
+//! starts the [`GRACE_PERIOD`] and, with the restart guard, any one starts a [quarantine](super::quarantine).
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -10,6 +13,13 @@ use crate::error::{Error, QuarantineReason};
 use crate::master::event_log::{Level, MasterLog};
 use crate::master::quarantine::{Guards, Quarantine};
 use crate::runtime::lock;
+use crate::timing::GRACE_PERIOD;
+
+/// An older restart or failover needs no grace period, because its holders have had time to restore their keys.
+const RECENT: Duration = Duration::from_secs(60);
+
+/// The number of servers to remember. A proxy may have several behind one address.
+const MAX_KNOWN_SERVERS: usize = 1000;
 
 /// What a server reports about itself during the handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,18 +43,124 @@ pub(super) struct Promotion {
 
 /// The restarts and failovers of one master, shared by all sessions of a pool.
 #[derive(Debug)]
-pub(super) struct Restarts {
+pub struct Restarts {
     log: MasterLog,
     guards: Arc<Guards>,
     /// Set by the first handshake that gets past authentication. Never cleared.
     is_identified: AtomicBool,
     /// Under one mutex, so that no session finds a new server already known, but not yet quarantined.
     history: Mutex<MasterHistory>,
+    /// Set when `INFO` shows no identity, so that later connections don't send it. Never cleared.
+    pub(super) is_identity_hidden: AtomicBool,
+    incarnations: Mutex<Incarnations>,
+}
+
+/// The servers that have accepted connections as one master.
+#[derive(Debug, Default)]
+struct Incarnations {
+    /// The run ID and promotion ID of each server, oldest first.
+    known: Vec<(String, Option<String>)>,
+    /// The number of restarts and failovers so far.
+    current: u32,
+    /// The start of the latest request that got a reply.
+    heard_at: Option<Instant>,
+    /// When connecting last failed.
+    failed_at: Option<Instant>,
+    grace_ends_at: Option<Instant>,
+    /// Set when a grace period starts, and cleared when a call logs that it waits.
+    is_grace_unlogged: bool,
+}
+
+impl Incarnations {
+    /// Records the server that completed a handshake.
+    fn record(&mut self, server: &ServerIdentity, now: Instant) {
+        let promotion = server.promotion.as_ref().map(|promotion| promotion.id.clone());
+        // A server forgets its promotion after an hour without replicas.
+        let is_known =
+            self.known.iter().any(|(id, known)| *id == server.run_id && (promotion.is_none() || *known == promotion));
+        if !is_known {
+            self.current += u32::from(!self.known.is_empty());
+            self.known.truncate(MAX_KNOWN_SERVERS - 1);
+            self.known.push((server.run_id.clone(), promotion));
+            if self.has_just_taken_over(server, now) {
+                self.grace_ends_at = Some(now.after(GRACE_PERIOD));
+                self.is_grace_unlogged = true;
+            }
+        }
+        self.heard_at = Some(now);
+        self.failed_at = None;
+    }
+
+    /// Returns whether a server that this process has not seen before recently took the place of another.
+    fn has_just_taken_over(&self, server: &ServerIdentity, now: Instant) -> bool {
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
+        let (is_young, was_down) = (server.uptime < RECENT, is_recent(self.failed_at));
+        let has_restarted = match self.heard_at {
+            // A server that was already running at that time is another one behind the same proxy.
+            Some(heard_at) => server.uptime <= now.since(heard_at) && (is_young || was_down),
+            None => is_young && was_down,
+        };
+        // A server does not report when it was promoted.
+        has_restarted || server.promotion.is_some() && (is_recent(self.heard_at) || was_down)
+    }
 }
 
 impl Restarts {
     pub(super) fn new(log: MasterLog, guards: Arc<Guards>) -> Self {
-        Self { log, guards, is_identified: AtomicBool::new(false), history: Mutex::default() }
+        let (is_identified, is_identity_hidden) = Default::default();
+        Self {
+            log,
+            guards,
+            is_identified,
+            history: Mutex::default(),
+            is_identity_hidden,
+            incarnations: Mutex::default(),
+        }
+    }
+
+    /// Records the server that completed a handshake, and so can grant locks.
+    pub(super) fn record_master(&self, server: &ServerIdentity, now: Instant) {
+        lock(&self.incarnations).record(server, now);
+    }
+
+    /// Records that the master replied to a request that began at `start`.
+    pub(super) fn record_reply(&self, start: Instant) {
+        let mut incarnations = lock(&self.incarnations);
+        incarnations.heard_at = incarnations.heard_at.map(|at| at.max(start));
+    }
+
+    /// Records that a connection attempt failed.
+    pub(super) fn record_outage(&self, now: Instant) {
+        lock(&self.incarnations).failed_at = Some(now);
+    }
+
+    /// Returns whether a restart would be noticed, because a server has reported its identity.
+    pub(super) fn are_visible(&self) -> bool {
+        !self.is_identity_hidden.load(Ordering::Relaxed) && !lock(&self.incarnations).known.is_empty()
+    }
+
+    /// Returns whether the next server to accept a connection may have replaced one, or has been down.
+    pub(super) fn are_possible(&self) -> bool {
+        self.are_visible() || lock(&self.incarnations).failed_at.is_some() && !self.is_identified()
+    }
+
+    /// Returns the number of restarts and failovers that this process has noticed.
+    #[must_use]
+    pub fn incarnation(&self) -> u32 {
+        lock(&self.incarnations).current
+    }
+
+    /// Returns when the grace period ends, if one is in progress.
+    pub fn grace_ends_at(&self, now: impl FnOnce() -> Instant) -> Option<Instant> {
+        lock(&self.incarnations).grace_ends_at.filter(|&end| now() < end)
+    }
+
+    /// Logs that a call waits for the grace period to end, once for each.
+    pub fn log_grace_period(&self) {
+        if std::mem::take(&mut lock(&self.incarnations).is_grace_unlogged) {
+            let why = format!("new leases wait up to {GRACE_PERIOD:?}, so that holders can restore their locks");
+            self.log.push(Level::Warning, format!("Redis at {} restarted or failed over; {why}", self.log.name));
+        }
     }
 
     /// Returns whether [`Self::record_identity`] has been called, which shows that connecting has worked before.

@@ -1,5 +1,6 @@
-//! The state that the sessions of a pool share. A forked child gets a new pool, and so none of this state.
+//! The state that the sessions of a pool share. A forked child starts afresh, except for the guards.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Semaphore;
@@ -52,6 +53,7 @@ impl SharedMasters {
                 tls_fallback: TlsFallback::new(log.clone()),
                 restarts: Restarts::new(log.clone(), Arc::clone(&pool.guards)),
                 sentinel_epoch: SentinelEpoch::default(),
+                is_failover_announced: Arc::default(),
                 topology: Mutex::default(),
                 log,
                 guards: Arc::clone(&pool.guards),
@@ -62,7 +64,7 @@ impl SharedMasters {
     }
 }
 
-/// What a pool knows about one master. Each part has its own lock.
+/// What a pool knows about one master. The parts synchronize independently.
 #[derive(Debug)]
 pub struct SharedMaster {
     /// The address and settings that the caller configured.
@@ -75,6 +77,8 @@ pub struct SharedMaster {
     pub tls_fallback: TlsFallback,
     pub(super) restarts: Restarts,
     pub(super) sentinel_epoch: SentinelEpoch,
+    /// Set when any session reads an announcement from a sentinel.
+    pub(super) is_failover_announced: Arc<AtomicBool>,
     topology: Mutex<Topology>,
     pub(super) log: MasterLog,
     pub(super) guards: Arc<Guards>,

@@ -92,6 +92,12 @@ pub fn connect_unix(_: &Path) -> io::Result<OwnedFd> {
 /// Does nothing, because `TCP_USER_TIMEOUT` is specific to Linux.
 pub const fn stop_retransmitting(_: &impl AsFd) {}
 
+/// Returns `false`: on Windows, only a read shows that the peer has closed a socket.
+#[must_use]
+pub const fn has_hung_up(_: &impl AsFd) -> bool {
+    false
+}
+
 /// Returns 0, because the standard library does not expose inode numbers on Windows.
 #[must_use]
 pub const fn inode(_: &Metadata) -> u64 {

@@ -221,6 +221,8 @@ pub(super) struct Owner {
     read_lock: OnceLock<Vec<isize>>,
     /// Cleared when the last hold ends, or the lease is garbage-collected.
     pub(super) is_held: AtomicBool,
+    /// Whether a `with` block has a hold on the lease.
+    pub(super) is_in_block: AtomicBool,
     /// Set when a block exits, and cleared when the release finishes without showing a loss.
     pub(super) may_be_lost: AtomicBool,
 }
@@ -236,6 +238,7 @@ impl Owner {
             slot: Arc::downgrade(slot),
             read_lock: OnceLock::new(),
             is_held: AtomicBool::new(true),
+            is_in_block: AtomicBool::new(false),
             may_be_lost: AtomicBool::new(false),
         });
         Record::add(py, owner.topic(), &owner)?;
@@ -286,7 +289,7 @@ impl Owner {
     }
 
     /// Returns whether this owner appears unable to make progress while the current caller waits. `blocks` is whether
-    /// that wait blocks the thread. Used only to decide whether to warn.
+    /// that wait blocks the thread. Used only to decide whether to warn, and whether to give up a restored lock.
     pub(super) fn is_blocked_by_caller(&self, py: Python<'_>, blocks: bool) -> PyResult<bool> {
         let is_same_thread = self.thread == thread::current().id();
         Ok(match (self.runner, Runner::current(py)?) {

@@ -1,0 +1,89 @@
+//! Keeps other clients out after a restart or a failover has lost the lock of a renewed lease.
+//!
+//! 1. **Notice.** A watch keeps one connection to each master open, whose handshake reveals a
+//!    [new incarnation](crate::master::restarts). The leases are then renewed immediately.
+//! 2. **Restore.** If no quorum has the lock, the lease is reported lost, because another client may have come and gone.
+//!    If only restarted masters lack the lock, they are backfilled with the same value. The renewal task then keeps the
+//!    lock for as long as a `with` block is open, and the lease's release removes it as usual.
+//! 3. **Pause.** In the meantime, other calls wait for the [grace period](crate::timing::GRACE_PERIOD) to end.
+//!
+//! Source: the grace period of an NFS server, in section 9.6.2 of RFC 7530.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::sync::Notify;
+
+use crate::engine::Masters;
+use crate::engine::backfill::backfill_once;
+use crate::engine::repair_queue::{Repair, RepairKind};
+use crate::lock_state::LockState;
+use crate::runtime::lock;
+use crate::timing::{RECONNECT_DELAY, RESTART_WATCH_INTERVAL};
+
+impl Masters {
+    /// Returns a signal that is notified after each restart or failover. The masters are watched until it is dropped.
+    pub(super) fn watch_restarts(&self) -> Arc<Notify> {
+        let mut current = lock(&self.restart_signal);
+        current.upgrade().unwrap_or_else(|| {
+            let signal = Arc::default();
+            *current = Arc::downgrade(&signal);
+            for index in 0..self.len() {
+                self.handle().spawn(watch(Weak::clone(&self.weak_self), index, Weak::clone(&current)));
+            }
+            signal
+        })
+    }
+
+    /// Returns the number of restarts and failovers that this process has noticed on all masters.
+    pub(super) fn restart_count(&self) -> u32 {
+        self.iter().map(|master| master.restarts().incarnation()).sum()
+    }
+
+    /// Returns whether the master at `index` restarted or failed over after its last reply that showed the lock.
+    pub(super) fn has_restarted(&self, lock_state: &LockState, index: usize) -> bool {
+        lock_state.at(index).predates(self[index].restarts().incarnation())
+    }
+}
+
+/// Reconnects to the master at `index` whenever a restart could otherwise go unnoticed, and notifies `signal` of each.
+async fn watch(masters: Weak<Masters>, index: usize, signal: Weak<Notify>) {
+    let Some(masters) = masters.upgrade() else { return };
+    let (master, handle) = (&masters[index], masters.handle());
+    let mut incarnation = 0;
+    let mut must_reconnect = false;
+    while signal.strong_count() > 0 {
+        let mut delay = RESTART_WATCH_INTERVAL;
+        // The driver cannot restore a lock through a delegate.
+        if !masters.has_delegated() {
+            masters.repair_queue.poll_idle_sessions(handle.now()); // an idle session does not read its sockets
+            must_reconnect |= master.needs_reconnect();
+        }
+        if must_reconnect {
+            must_reconnect = !master.reconnect().await;
+            delay += RECONNECT_DELAY;
+        }
+
+        let previous = std::mem::replace(&mut incarnation, master.restarts().incarnation());
+        if let Some(signal) = signal.upgrade().filter(|_| incarnation != previous) {
+            signal.notify_waiters();
+        }
+        handle.sleep(delay).await;
+    }
+}
+
+/// Sets the lock again, until its current deadline, on each master that is known to have lost it in a restart.
+pub(super) async fn restore(masters: &Masters, lock_state: &Arc<LockState>, drift: Duration) {
+    let status = lock_state.status();
+    let Some(until) = status.valid_until else { return };
+    let drift = drift.max(status.min_hold_until.since(until)); // the key must also outlast `min_hold`
+    let has_lost =
+        |&index: &usize| masters.has_restarted(lock_state, index) && !lock_state.at(index).probably_has_lock();
+    let backfill = |master: usize| {
+        let kind = RepairKind::Lock(status.token);
+        let repair = Repair { lock_state: Arc::clone(lock_state), master, kind, is_sent: false, until, drift };
+        backfill_once(masters.handle().clone(), Arc::clone(&masters[master]), repair)
+    };
+    join_all((0..masters.len()).filter(has_lost).map(backfill)).await;
+}
