@@ -26,6 +26,7 @@ pub(super) fn request() -> Request {
         retry: Retry::Count(3),
         retry_delay: Duration::from_millis(200),
         retries_if_denied: false,
+        min_hold: Duration::ZERO,
         script: Arc::default(),
         holder: Vec::new(),
         fencing: false,

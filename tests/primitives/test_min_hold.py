@@ -130,6 +130,16 @@ def test_job_runs_once_per_period_in_memory():
     assert not dlm.locked("r")
 
 
+@pytest.mark.parametrize("min_hold, result", [(100, "ran"), (None, None)])
+def test_job_is_retried_after_split_without_winner(monkeypatch, min_hold, result):
+    """Without `min_hold`, a winner could have finished before the retry, and the job would run twice."""
+    masters = MemoryServers()
+    masters[2].set("r", "leftover")  # on the server that settles the splits of "r"
+    masters[1].set("r", "rival")  # the rival releases its vote when this caller does
+    monkeypatch.setattr(masters[1], "eval", lambda *_: (monkeypatch.undo(), masters[1].delete("r"))[1])
+    assert Redlock(masters).skip_if_locked("r", min_hold=min_hold)(lambda: "ran")() == result
+
+
 @pytest.mark.slow
 def test_cli_min_hold_blocks_second_run(servers):
     assert [run_cli(*urls(servers), "run", "--min-hold", "5m", "r", "--", "true")[0] for _ in range(2)] == [0, 75]

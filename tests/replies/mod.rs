@@ -139,6 +139,7 @@ impl<'a> Harness<'a> {
             retry: Retry::Count(TRIES),
             retry_delay: Duration::from_millis(50),
             retries_if_denied: true,
+            min_hold: Duration::ZERO,
             script: Arc::new(UnlockScript::default()),
             holder: Vec::new(),
             fencing: false,

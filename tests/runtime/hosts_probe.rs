@@ -68,6 +68,7 @@ impl Client {
             retry: timeout.map_or(Retry::Never, Retry::Until),
             retry_delay: Duration::from_millis(200),
             retries_if_denied: false,
+            min_hold: Duration::ZERO,
             script: Arc::default(),
             holder: Vec::new(),
             fencing: false,

@@ -227,6 +227,7 @@ impl World {
             retry,
             retry_delay: Duration::from_nanos(self.plan.retry_delay),
             retries_if_denied: false,
+            min_hold: Duration::ZERO,
             script: Arc::default(),
             holder: Vec::new(),
             fencing,

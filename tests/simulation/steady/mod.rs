@@ -444,6 +444,7 @@ impl Client {
             retry: Retry::Until(timeout),
             retry_delay: Duration::from_millis(200),
             retries_if_denied: false,
+            min_hold: Duration::ZERO,
             script: Arc::default(),
             holder: Vec::new(),
             fencing: false,
