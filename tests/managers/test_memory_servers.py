@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import subprocess
 import sys
@@ -197,6 +198,21 @@ def test_lose_applies_to_prefixed_lock(redlock_servers, manager, result):
     assert result(dlm.lock("r", TTL))
     redlock_servers.lose("r")
     assert result(dlm.lock("r", TTL))
+
+
+@pytest.mark.parametrize(
+    "name, lost",
+    [("r", [True, True, True]), ("r::rlpermit:1", [True, False, False]), ("r::rlpermit:3", [False, False, True])],
+)
+def test_lose_applies_to_all_permits_unless_one_is_named(redlock_servers, name, lost):
+    dlm = Redlock(redlock_servers, prefix="app:")
+    leases = sorted((dlm.semaphore("r", 3).acquire() for _ in range(3)), key=lambda lease: lease.name)
+    with dlm.semaphore("r2", 3):  # raises if it is lost too
+        redlock_servers.lose(name)
+    assert [bool(lease.lost) for lease in leases] == lost
+    for lease in leases:
+        with contextlib.suppress(LockLost):
+            lease.release()
 
 
 def test_extend_detects_loss_of_unrenewed_lease(redlock_servers, manager, result, lease_of):
