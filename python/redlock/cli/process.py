@@ -39,6 +39,7 @@ _RESTORED = _available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
 _BACKGROUND_IO_STOPS = _available_signals("SIGTTIN", "SIGTTOU")  # stop a background process that uses the terminal
 _JOB_CONTROL_STOPS = (*_available_signals("SIGTSTP"), *_BACKGROUND_IO_STOPS)
 
+_PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
 _DISMISSED = "."  # tells the watchdog to exit
 
 POLL_INTERVAL = 0.05  # seconds between checks on a process group whose exit does not raise SIGCHLD
@@ -203,6 +204,7 @@ class Child:
         is_stopped: set when the child is suspended, and cleared by :meth:`resume`. This process must then suspend
             itself too, by calling :meth:`suspend_parent` before :meth:`resume`.
         exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
+        is_terminating: set when the group was told to terminate, or a signal killed the child.
 
     Args:
         argv: the program and its arguments.
@@ -217,6 +219,12 @@ class Child:
         self._terminal = terminal
         self.is_stopped: bool = False
         self.exit_code: int | None = None
+        self.is_terminating: bool = False
+        # On Linux, adopt the child's orphans. If init did not reap them, the group would never be empty.
+        with contextlib.suppress(ImportError, OSError, AttributeError):
+            import ctypes  # noqa: PLC0415 - only `redlock run` needs it
+
+            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
         try:
             self.group: int = _spawn(argv, environment, terminal)
         except OSError as error:
@@ -229,6 +237,10 @@ class Child:
     def send_signal(self, number: int) -> None:
         """Send a signal to the child's whole process group."""
         signal_group(self.group, number)
+
+    def has_survivors(self) -> bool:
+        """Return whether the group is terminating, but not empty yet. A script can exit long before its job."""
+        return self.is_terminating and group_exists(self.group)
 
     def belongs_to_another_user(self) -> bool:
         """Return whether the whole group runs as another user, as under sudo, and so cannot be signaled."""
@@ -249,22 +261,24 @@ class Child:
         if number == signal.SIGTSTP:
             self.send_signal(signal.SIGSTOP)  # SIGTSTP has no effect in a session without a terminal
             self.is_stopped = True
+        elif number == signal.SIGINT and self.exit_code is not None:
+            terminate(self.group, inf)  # a second Ctrl-C: a script's background processes ignore SIGINT
         elif number != signal.SIGCHLD:
+            self.is_terminating |= number == signal.SIGTERM
             self.send_signal(number)
 
     def reap(self) -> None:
-        """Collect the status of exited and stopped children, including orphans when running as a container's init."""
+        """Collect the status of exited and stopped children, including adopted orphans."""
         with contextlib.suppress(ChildProcessError):
             while True:
                 pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
                 if pid == 0:
                     return
-                if pid != self.group:
-                    continue
-                if os.WIFSTOPPED(status):
-                    self._handle_stop(os.WSTOPSIG(status))
-                else:
+                if os.WIFSTOPPED(status) and (pid == self.group or self.exit_code is not None):
+                    self._handle_stop(os.WSTOPSIG(status))  # the child's survivors may need the terminal too
+                elif pid == self.group:
                     self.exit_code = os.waitstatus_to_exitcode(status)
+                    self.is_terminating |= self.exit_code < 0
                     self._terminal.reclaim(self.group)
 
     def _handle_stop(self, number: int) -> None:

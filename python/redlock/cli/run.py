@@ -7,14 +7,14 @@ import signal
 from contextlib import suppress
 from datetime import timedelta
 from math import inf
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._core.types import digest
 from redlock._redlock import now
 from redlock.cli import servers
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, shell_exit_code
-from redlock.cli.process import POLL_INTERVAL, Child, Signals, Terminal, group_exists, running_watchdog, terminate
+from redlock.cli.process import POLL_INTERVAL, Child, Signals, Terminal, running_watchdog, terminate
 from redlock.cli.status import describe_holder
 
 if TYPE_CHECKING:
@@ -33,6 +33,7 @@ NOT_FOUND = 127
 _EARLY_LOSS = 0.07
 # Seconds after --max-hold at which the watchdog terminates the child, in case this process is stopped.
 _WATCHDOG_DELAY = 0.5
+_KILL_TIMEOUT = 0.5  # seconds that the release waits for SIGKILL to take effect
 
 
 class _Exit(NamedTuple):
@@ -40,11 +41,11 @@ class _Exit(NamedTuple):
 
     Attributes:
         code: the exit code, or -n if signal n terminated the child.
-        was_terminated: whether ``redlock run`` terminated the child, after a loss or for ``--max-hold``.
+        cause: why ``redlock run`` terminated the child, if it did. A lease that is about to expire counts as lost.
     """
 
     code: int
-    was_terminated: bool
+    cause: Literal["lost", "max-hold"] | None
 
 
 def run(options: argparse.Namespace) -> int:
@@ -201,44 +202,51 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
     try:
         return _supervise(out, child, lease, options, signals, watchdog)
     finally:
-        if child.exit_code is None:
+        if child.exit_code is None or child.has_survivors():
             child.send_signal(signal.SIGKILL)
 
 
 def _supervise(
     out: Output, child: Child, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog
 ) -> _Exit:
-    """Wait for the child process to exit, terminating the child if the lease is lost or ``--max-hold`` elapses."""
+    """Wait for the child and its survivors to exit, terminating them if the lease is lost or ``--max-hold`` elapses."""
     stop_at = inf if options.max_hold is None else now() - lease._state.age + options.max_hold
-    kill_at = None  # set once the child has been told to terminate
-    while (code := child.exit_code) is None:
-        if kill_at is None:
+    notice = min(options.kill_after, lease._state.ttl / 4)  # in an outage, SIGKILL then precedes the expiry
+    kill_at = inf  # set once the child has been told to terminate
+    announce_at = inf  # when to explain the wait for the survivors
+    is_lost = False
+    while child.exit_code is None or (child.has_survivors() and now() < kill_at + _KILL_TIMEOUT):
+        if kill_at == inf:
             if child.is_stopped:
                 watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
                 child.suspend_parent()
-            if lease.lost.is_set() or now() >= stop_at:
+            is_lost = (lease.remaining <= notice and now() < stop_at) or lease.lost.is_set()
+            if is_lost or now() >= stop_at:
                 # After a pause, a full --kill-after from now would outlast a lease that is still held.
-                kill_at = (now() if lease.lost else stop_at) + options.kill_after
+                kill_at = (now() if is_lost else stop_at) + options.kill_after
                 _begin_termination(out, child, options, watchdog, kill_at)
             else:
                 watchdog.watch(child.group, min(now() + lease.remaining, stop_at + _WATCHDOG_DELAY))
 
-        if kill_at is not None and now() >= kill_at:
+        if now() >= kill_at:
             child.send_signal(signal.SIGKILL)
         if child.is_stopped:  # resume the child only after checking the lease
             child.resume()
+        if now() >= announce_at and kill_at == inf:
+            out.info(f"{options.name}: the command has exited; holding the lock until its other processes have too")
+            announce_at = inf
 
-        for number in signals.wait(_time_until_next_check(lease, stop_at, kill_at)):
+        timeout = _time_until_next_check(lease.remaining - notice, stop_at, kill_at)
+        for number in signals.wait(timeout if child.exit_code is None else POLL_INTERVAL):
             child.forward_signal(number)
+        announce_at = now() + 1 if child.exit_code is None else announce_at
         child.reap()
+        child.is_terminating |= kill_at < inf or now() >= stop_at + _WATCHDOG_DELAY  # by this process or the watchdog
 
-    if kill_at is None and now() >= stop_at + _WATCHDOG_DELAY:  # the watchdog has terminated the child
-        kill_at = stop_at + options.kill_after
-    if kill_at is not None:
-        _wait_for_group(child, signals, kill_at)
-        _warn_if_unkillable(out, child, options.name)
-        child.send_signal(signal.SIGKILL)
-    return _Exit(code, was_terminated=kill_at is not None)
+    if kill_at == inf and now() < stop_at + _WATCHDOG_DELAY:
+        return _Exit(child.exit_code, cause=None)
+    _warn_if_unkillable(out, child, options.name)
+    return _Exit(child.exit_code, cause="lost" if is_lost else "max-hold")
 
 
 def _begin_termination(
@@ -250,18 +258,11 @@ def _begin_termination(
     _warn_if_unkillable(out, child, options.name)
 
 
-def _time_until_next_check(lease: Lease, stop_at: float, kill_at: float | None) -> float:
+def _time_until_next_check(remaining: float, stop_at: float, kill_at: float) -> float:
     """Return the seconds until the watchdog needs a new deadline, or until the child must be terminated or killed."""
-    if kill_at is not None:
+    if kill_at < inf:
         return max(POLL_INTERVAL, kill_at - now())
-    return max(min(lease.remaining / 4, stop_at - now()), 0.01)
-
-
-def _wait_for_group(child: Child, signals: Signals, kill_at: float) -> None:
-    """Wait until ``kill_at`` at the latest for the rest of the process group, which was terminated too."""
-    while group_exists(child.group) and now() < kill_at:
-        signals.wait(POLL_INTERVAL)
-        child.reap()
+    return max(min(remaining / 4, stop_at - now()), 0.01)
 
 
 def _warn_if_unkillable(out: Output, child: Child, name: str) -> None:
@@ -286,12 +287,12 @@ def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_e
     """Report how the child exited. Return its exit code, or ``LOST`` after a loss or ``--max-hold``."""
     name = options.name
     code = shell_exit_code(child_exit.code)
-    if lease.lost:
-        reason = lease.lost.reason or "expired"
+    if lease.lost or child_exit.cause == "lost":
+        reason = lease.lost.reason or "unavailable"
         message = f"{name}: the lock was lost ({reason}); the command exited with code {code}"
         out.error("lost", message, name=name, reason=reason, exit_code=code)
         return LOST
-    if child_exit.was_terminated:
+    if child_exit.cause == "max-hold":
         message = f"{name}: --max-hold elapsed, so the command was terminated; it exited with code {code}"
         out.error("max-hold", message, name=name, exit_code=code)
         return LOST
