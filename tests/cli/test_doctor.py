@@ -76,6 +76,22 @@ def test_cluster_nodes_count_as_one_server(doctor):
     assert others == [("same-server", "error", None)]
 
 
+@pytest.mark.slow
+def test_every_cluster_node_passes_as_seed_and_warns_of_failover(run_json):
+    """Only the first shard has a replica, so `min_replicas` would stop the other from granting locks."""
+    cluster = Cluster(ServerKind.VALKEY91, shards=2, replicas=1, node_timeout=30_000)
+    try:
+        wait_until(lambda: all("slave" in str(node.admin.cluster("NODES")) for node in cluster.nodes), GOSSIP)
+        ignored = [f"--ignore={check}" for check in QUIET]
+        results = [run_json("doctor", "--samples=1", *ignored, node.url) for node in cluster.nodes]
+    finally:
+        cluster.stop()
+    for code, report in results:
+        (found,) = (each for each in report["findings"] if each["level"] != "ok")
+        assert (code, found["check"], found["message"]) == (1, "failover", "is in a cluster with 1 replica")
+        assert "min_replicas" not in found["remedy"]
+
+
 def test_read_only_does_not_write(masters, doctor):
     servers = masters(3)
     before = [server.info("rdb_changes_since_last_save") for server in servers]
@@ -250,7 +266,8 @@ def test_read_only_finds_missing_acl_permissions(doctor, missing, level):
         code, found = doctor(url, "--read-only")
     finally:
         server.stop()
-    assert (code, found) == (2 if level == "error" else 1, [("acl", level, name(server))])
+    unknown = [("commands", "unknown", name(server))] if missing == "eval" else []
+    assert (code, found) == (2 if level == "error" else 1, [("acl", level, name(server)), *unknown])
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
@@ -258,6 +275,14 @@ def test_disabled_command_is_error(spawn, doctor):
     server = spawn("--rename-command", "EVAL", "")
     code, found = doctor(server.url, "--read-only", ignore=(*QUIET, "acl"))
     assert (code, found) == (2, [("commands", "error", name(server))])
+
+
+@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
+def test_missing_lua_module_is_error(spawn, doctor):
+    server = spawn("--enable-module-command", "yes")
+    assert doctor(server.url, "--read-only") == (0, [])
+    server.admin.module_unload("lua")
+    assert doctor(server.url, "--read-only") == (2, [("commands", "error", name(server))])
 
 
 def test_persistence_is_unknown_without_config(spawn, doctor):
@@ -383,6 +408,18 @@ def test_persistence_warns_until_append_only_file_is_written(spawn, remedy, is_s
     assert "deletes all data" in advice
 
 
+def test_remedy_for_skipped_fsync_keeps_data_and_lock(spawn, remedy):
+    server = spawn("--no-appendfsync-on-rewrite", "yes", aof=True)
+    lease = store_data_and_lock(server)
+
+    advice = remedy(server, "persistence")
+    assert "CONFIG SET no-appendfsync-on-rewrite no" in advice
+    run_commands(server, advice)
+    assert remedy(server, "persistence") == ""
+    server.restart()
+    assert_data_and_lock_survive(server, lease)
+
+
 def test_persistence_remedy_without_config_is_restart_guard(spawn, remedy):
     """An operator whose CONFIG SET fails might go on to edit the configuration file."""
     advice = remedy(spawn("--rename-command", "CONFIG", ""), "persistence")
@@ -464,6 +501,24 @@ def test_failed_test_lock_blames_acl_only_for_denial(reply, is_denial):
 def test_missing_info_fields_are_unknown(check):
     """Some providers remove fields."""
     assert judged(check, Facts("a", info={"redis_version": "99.0.0"}), Facts("b", error="down")) == [("unknown", "a")]
+
+
+@pytest.mark.parametrize(
+    "shard_replicas, found", [([0, 0], []), ([0, 1], [("warning", "a")]), (None, [("unknown", "a")])]
+)
+def test_failover_check_covers_all_shards(shard_replicas, found):
+    info = {"cluster_enabled": 1, "connected_slaves": 0}
+    assert judged("failover", Facts("a", info=info, shard_replicas=shard_replicas)) == found
+
+
+def test_failover_remedy_suits_shard_with_fewest_replicas():
+    info = {"cluster_enabled": 1, "connected_slaves": 2}
+    (finding,) = run_check("failover", Facts("a", info=info, shard_replicas=[2, 1]))
+    assert "min_replicas=1 " in finding.remedy
+
+
+def test_failover_check_does_not_pass_replica():
+    assert judged("failover", Facts("a", info={"role": "slave", "connected_slaves": 0})) == [("unknown", "a")]
 
 
 @pytest.mark.parametrize("offset, level", [(500, None), (-5_000, "warning"), (3_600_000, "error")])
