@@ -59,6 +59,16 @@ def test_extension_requires_replica_ack(pair, interface):
     assert 0 < lease.remaining < 5 * TTL_SECONDS
 
 
+@pytest.mark.parametrize(
+    "query, limit_ms",
+    [("", 125), ("?socket_timeout=0.4", 100), ("?socket_timeout=4", 1000), ("?socket_timeout=3600", 5000)],
+)
+def test_replicas_get_quarter_of_socket_timeout(scripted, query, limit_ms):
+    server = scripted(lambda command: b":1\r\n" if command.name == "WAIT" else None)
+    take(Redlock([server.url + query], min_replicas=1), ttl=TTL_SECONDS, timeout=HANG_TIMEOUT, renew=False)
+    assert {int(command.words[2]) for command in server.named("WAIT")} == {limit_ms}
+
+
 def test_contention_is_reported_without_replica(spawn):
     master = spawn()
     occupy([master])
