@@ -125,11 +125,11 @@ fn parse_ids(info: &Info) -> ServerIds {
 }
 
 fn parse_identity(info: &Info) -> Option<ServerIdentity> {
-    // The server subtracts two whole-second timestamps, so the uptime can be up to a second too high.
+    // The server subtracts two whole-second timestamps, so the uptime can be a second too high, or negative.
     let uptime = info
         .get("uptime_in_seconds")
         .and_then(|seconds| seconds.parse().ok())
-        .map_or(Duration::MAX, |seconds: u64| Duration::from_secs(seconds.saturating_sub(1)));
+        .map_or(Duration::MAX, |seconds: i64| Duration::from_secs(seconds.max(1).unsigned_abs() - 1));
     Some(ServerIdentity { run_id: info.get("run_id")?.clone(), uptime, promotion: parse_promotion(info) })
 }
 
