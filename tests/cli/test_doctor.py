@@ -60,7 +60,7 @@ def test_healthy_servers_pass(masters, kind, doctor):
 
 
 def test_urls_from_stdin(masters, doctor, monkeypatch):
-    monkeypatch.setattr("sys.stdin", io.StringIO(" ".join(urls_of(masters(3)))))
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(" ".join(urls_of(masters(3))).encode())))
     assert doctor("--urls-file=-") == (0, [])
 
 

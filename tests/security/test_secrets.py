@@ -181,6 +181,53 @@ def test_misplaced_password_in_url_is_not_quoted(manager, url):
     assert not re.search("(?i)secret|cache|6379", str(caught.value))
 
 
+@pytest.mark.parametrize(
+    "url",
+    [
+        "redis://:/Secret@cache",
+        "redis://app:12/Secret=@cache:6379/1",
+        "redis://app:12?Secret@cache",
+        "redis://app:12?Secret=1@cache",
+        "redis://app:12#Secret@cache",
+        "redis://app:12?password=x#Secret@cache",
+        "redis://app:p@Secret/x@cache",
+        "redis://app:Secret/x@cache",
+        "VALKEYS://app:12/Secret@cache",
+        "redis+sentinel://app:12/Secret@cache/0",
+        "unix://:12/Secret@/run/cache.sock",
+        "unix:///run/cache.sock&password=Secret",
+        "redis://cache/1&password=Secret",
+        "redis://cache?password=x#Secret&db=1",
+        "redis://cache?password=x&Secret=1",
+    ],
+)
+@pytest.mark.parametrize("manager", [Redlock, AsyncRedlock])
+def test_url_split_inside_password_is_rejected(manager, url, logged):
+    with pytest.raises(Warning, match="/ as %2F") as from_list:
+        manager([url])
+    with pytest.raises(ValueError, match="/ as %2F") as from_url:
+        manager.from_url(url)
+    assert not re.search("(?i)secret|cache|12", f"{from_list.value} {from_url.value} {logged()}")
+
+
+@pytest.mark.parametrize(
+    "url, setting, value",
+    [
+        ("redis://:12%2F%3F%23%40%26@cache/1", "password", "12/?#@&"),
+        ("redis://:p@ss=&;'@cache/1", "password", "p@ss=&;'"),
+        ("redis://cache?password=p@/?ss&db=1", "password", "p@/?ss"),
+        ("redis://cache/1?username=me@example.com&client_name=app@host", "client_name", "app@host"),
+        ("rediss://cache?ssl_ca_certs=/home/me@corp/ca.pem", "ssl_ca_certs", "/home/me@corp/ca.pem"),
+        ("redis+sentinel://:pw@a,b/main/1?sentinel_password=p@ss", "password", "pw"),
+        ("unix:///run/redis@1/sock", "path", "/run/redis@1/sock"),
+        ("unix://:pw@/run/redis@1/sock", "path", "/run/redis@1/sock"),
+    ],
+)
+def test_unambiguous_special_characters_in_url_are_accepted(url, setting, value):
+    for dlm in (Redlock([url]), Redlock.from_url(url)):
+        assert dlm.servers[0].connection_pool.connection_kwargs[setting] == value
+
+
 @pytest.mark.parametrize("setting", ["ssl_keyfile", "ssl_certfile", "ssl_ca_certs", "host"])
 def test_secret_in_wrong_setting_is_not_quoted(masters, authority, setting):
     secret = "redis://:Secret@host" if setting == "host" else "-----BEGIN PRIVATE KEY-----\nSecret/Secret\n"

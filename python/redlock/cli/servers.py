@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import re
 import sys
 from pathlib import Path
 
 from redlock import Redlock
-from redlock._clients.servers import split_urls, with_hostname_check
+from redlock._clients.urls import CANNOT_PARSE, find_url_error, split_urls
+from redlock._core.checks import find_prefix_error
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -22,10 +22,6 @@ _SCHEMES = (
     *("redis", "rediss", "valkey", "valkeys", "unix", "redis+unix"),
     *("redis+sentinel", "rediss+sentinel", "valkey+sentinel", "valkeys+sentinel"),
 )
-_CANNOT_PARSE = (
-    "cannot parse the credentials, host or port; percent-encode special characters in credentials "
-    "(space as %20, comma as %2C, / as %2F, ? as %3F, # as %23, @ as %40)"
-)
 # Prefixes of the standard library's error messages that quote part of a URL.
 _URL_QUOTING_ERRORS = ("Port ", "Invalid IPv6", "netloc ", "'utf-8'")
 
@@ -34,12 +30,12 @@ def urls(options: argparse.Namespace) -> list[str]:
     """Return the server URLs from the first source given: arguments, ``--urls-file``, or ``REDLOCK_URLS``.
 
     Raises:
-        ValueError: no URLs are configured, or the file cannot be read.
+        ValueError: no URLs are configured, the file cannot be read, or the prefix is invalid. The prefix is checked
+            here because every subcommand that uses it needs the URLs first.
     """
-    return [with_hostname_check(url) for url in _given_urls(options)]
+    if error := find_prefix_error(options.prefix):
+        raise ValueError(f"REDLOCK_PREFIX or --prefix: {error}, or make the prefix part of NAME to keep them")
 
-
-def _given_urls(options: argparse.Namespace) -> list[str]:
     positional = getattr(options, "urls", None)  # only `doctor` accepts these
     given = [*(positional or ()), *(options.redis or ()), *(options.more_redis or ())]
     if given:
@@ -57,11 +53,12 @@ def _given_urls(options: argparse.Namespace) -> list[str]:
 
 def _read_urls_file(path: str) -> list[str]:
     try:
-        text = sys.stdin.read() if path == STDIN else Path(path).read_text()
+        data = sys.stdin.buffer.read() if path == STDIN else Path(path).read_bytes()
+        found = split_urls(data.decode())
     except OSError as error:
         raise ValueError(f"--urls-file: {error.strerror}") from None  # omit the path, in case a URL was passed
-    lines = [line for line in text.splitlines() if not line.lstrip().startswith("#")]
-    found = [url for line in lines for url in split_urls(line)]
+    except UnicodeDecodeError:
+        raise ValueError("--urls-file: not UTF-8 text; save the file as UTF-8") from None
     if not found:
         raise ValueError(f"--urls-file: no URLs in {path}")
     return found
@@ -107,15 +104,10 @@ def validate_urls(given: list[str]) -> list[str]:
 
 def _find_url_error(url: str) -> str | None:
     """Return what is wrong with ``url``, without quoting it, or ``None`` if it is valid."""
-    scheme, _, rest = url.partition("://")
-    if scheme not in _SCHEMES:
+    if error := find_url_error(url):
+        return error
+    if url.partition("://")[0].lower() not in _SCHEMES:
         return f"unsupported URL scheme; expected one of {', '.join(_SCHEMES)}"
-
-    authority = re.split("[/?#]", rest)[0]
-    # A raw "/", "?" or "#" in a password ends the authority early, leaving the "@" in the path or an option name.
-    path_and_option_name = rest[len(authority) :].partition("=")[0]
-    if "@" in path_and_option_name and not scheme.endswith("unix"):
-        return _CANNOT_PARSE
 
     try:
         Redlock([url])
@@ -123,7 +115,7 @@ def _find_url_error(url: str) -> str | None:
         text = str(warning)
         if "unexpected keyword argument" in text:
             return "unknown option in the URL"
-        return _CANNOT_PARSE if text.startswith(_URL_QUOTING_ERRORS) else text
+        return CANNOT_PARSE if text.startswith(_URL_QUOTING_ERRORS) else text
     return None
 
 

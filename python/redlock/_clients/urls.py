@@ -1,0 +1,64 @@
+"""Splits and checks server URLs as text. No message quotes a URL, because any part of it may belong to a password."""
+
+import re
+
+CANNOT_PARSE = (
+    "cannot parse the credentials, host or port; percent-encode special characters in credentials "
+    "(space as %20, comma as %2C, / as %2F, ? as %3F, # as %23, @ as %40, & as %26), and start the options with ?"
+)
+
+# A comment after a URL can't contain "@" or "://": it might be the rest of a password, or another server.
+_COMMENT = re.compile(r"^\s*#.*|\s#(?!.*(@|://)).*")
+_QUOTED_OR_LABELED = re.compile(r"^[^:]*[^\w+:][^:]*://|^[^?]*[\"'\u2019\u201d]$")
+# Matches a string that lists several servers. redis-py would ignore all but one.
+_SEVERAL_URLS = re.compile(
+    r"\S[\s,;|]+(redis|valkey|unix)[+\w]*://"  # a separator before another scheme
+    r"|^rediss?://([^/?#]*@)?[^/?#@]*(/\d*)?[\s,;|]+[^\s,;|?#@][^@]*$"  # or between hosts, or after the database
+)
+# Matches a URL in which redis-py would read part of the password as the port, the database or an option.
+_SPLIT_PASSWORD = re.compile(
+    r"""
+    ^(?![\w+]*unix://([^/?\#]*@)?/)[^/]*//[^/?\#]*  # after the host, unless a socket's path follows, an "@" is in:
+    ( /[^?]*@                                       # the path,
+    | .*\#.*@                                       # the fragment,
+    | [^?]*\?([^&]*&)*(?!(\w*password|\w*name|ssl_\w+)=)[^&]*@  # or an option that does not take text
+    )
+    | ^[^/]*//[^/?]*/[^?]*password=                 # "&" instead of "?"
+    | \?.*password=.*(\#|&(?![a-z_]+=)[^&=]+=)      # "#" or "&" in a password option
+    """,
+    re.DOTALL | re.VERBOSE,
+)
+_PATH = re.compile(r"(?:redis|valkey)s?://[^/?#]*(?P<path>[^?#]*)", re.IGNORECASE)
+
+
+def split_urls(text: str) -> list[str]:
+    """Split ``text`` into URLs. A comma is a separator only before a scheme, because Sentinel URLs contain commas."""
+    lines = [_COMMENT.sub("", line) for line in text.replace("\ufeff", "").splitlines()]  # drop byte order marks
+    urls = [part.strip(",") for line in lines for part in re.split(r"\s|,(?=[\w+]+://)", line)]
+    return [url for url in urls if url]
+
+
+def find_parse_error(url: str) -> str | None:
+    """Return why redis-py would connect to another server than ``url`` means, or ``None``."""
+    if _SEVERAL_URLS.search(url):
+        return "URL contains several servers; use one list item for each, or spaces in from_url and the CLI"
+    return CANNOT_PARSE if _SPLIT_PASSWORD.search(url) else None
+
+
+def has_invalid_database(url: str) -> bool:
+    """Return whether the path is not a number. redis-py would ignore it, or read ``/1/2`` as 12."""
+    match = _PATH.match(url)
+    return bool(match and not re.fullmatch(r"/*\d*[/\s]*", match["path"]))
+
+
+def find_url_error(url: str) -> str | None:
+    """Return why ``from_url`` and the CLI reject ``url``, or ``None`` to let the constructor decide."""
+    if url.startswith("#"):
+        return "put a comment that contains @ or :// on its own line, and percent-encode a password's spaces and #"
+    if _QUOTED_OR_LABELED.search(url):
+        return "remove the quotes, brackets, variable name or invisible characters around the URL"
+    if error := find_parse_error(url):
+        return error
+    if has_invalid_database(url):
+        return "the database must be a number, with nothing after it; redis-py reads /db1 or /1; as /0, not as /1"
+    return None
