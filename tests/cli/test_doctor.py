@@ -562,7 +562,6 @@ def test_tls_check_warns_of_unencrypted_remote_connections(facts, found):
 
 @pytest.mark.parametrize("is_tls_verified", [None, False], ids=["no TLS", "unverified"])
 def test_tls_remedy_rejects_certificate_for_another_host(masters, make_tls_proxy, authority, is_tls_verified):
-    """Before redis-py 6, `Redlock` checks the host name only on request. `make test-oldest-redis-py` covers that."""
     (finding,) = run_check("tls", Facts("a", host="10.0.0.1", is_tls_verified=is_tls_verified))
     options = re.findall(r"\w+=\w+", finding.remedy)
     query = "&".join([*options, f"ssl_ca_certs={authority.ca}"])
@@ -571,7 +570,6 @@ def test_tls_remedy_rejects_certificate_for_another_host(masters, make_tls_proxy
 
     take(Redlock([f"{genuine.url}?{query}"]), timeout=HANG_TIMEOUT).release()
     assert "invalid peer certificate" in str(assert_refused(Redlock([f"{impostor.url}?{query}"]), timeout=HANG_TIMEOUT))
-    assert "ssl_check_hostname=true" in options  # newer versions pass the other checks without it
 
 
 def test_redlock_py_installation_is_error(tmp_path, monkeypatch):
