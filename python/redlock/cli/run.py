@@ -71,11 +71,10 @@ def run(options: argparse.Namespace) -> int:
         except CannotObtainLock as error:
             return _report_not_acquired(out, manager, options, error)
 
-        try:
+        # After a restart of Redis, only a block keeps others out until the job has stopped.
+        child_exit = None
+        with suppress(LockLost), lease:  # the exit code reports the loss
             child_exit = _run_child(out, lease, options, signals, watchdog)
-        finally:
-            with suppress(LockLost):  # the exit code reports the loss
-                lease.release()
     return _report_exit(out, lease, options, child_exit)
 
 
@@ -283,14 +282,18 @@ def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, s
     return environment
 
 
-def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_exit: _Exit) -> int:
+def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_exit: _Exit | None) -> int:
     """Report how the child exited. Return its exit code, or ``LOST`` after a loss or ``--max-hold``."""
     name = options.name
+    reason = lease.lost.reason or "unavailable"
+    cause = "in a restart or failover" if lease._state.was_lost_in_restart else f"({reason})"
+    loss = f"{name}: the lock was lost {cause}"
+    if child_exit is None:
+        out.error("lost", f"{loss}; the command was not started", name=name, reason=reason)
+        return LOST
     code = shell_exit_code(child_exit.code)
     if lease.lost or child_exit.cause == "lost":
-        reason = lease.lost.reason or "unavailable"
-        message = f"{name}: the lock was lost ({reason}); the command exited with code {code}"
-        out.error("lost", message, name=name, reason=reason, exit_code=code)
+        out.error("lost", f"{loss}; the command exited with code {code}", name=name, reason=reason, exit_code=code)
         return LOST
     if child_exit.cause == "max-hold":
         message = f"{name}: --max-hold elapsed, so the command was terminated; it exited with code {code}"
