@@ -41,7 +41,7 @@ def split_urls(text: str) -> list[str]:
 def find_parse_error(url: str) -> str | None:
     """Return why redis-py would connect to another server than ``url`` means, or ``None``."""
     if _SEVERAL_URLS.search(url):
-        return "URL contains several servers; use one list item for each, or spaces in from_url and the CLI"
+        return "URL contains several servers; list one item per server, or use spaces in from_url and the CLI"
     return CANNOT_PARSE if _SPLIT_PASSWORD.search(url) else None
 
 
