@@ -10,7 +10,7 @@ use futures_util::future::select;
 
 use crate::engine::SessionContext;
 use crate::engine::extend::{self, ExtendRequest, extend};
-use crate::engine::inspect::inspect;
+use crate::engine::inspect::{Permits, inspect};
 use crate::engine::release::{self, Subject, release};
 use crate::engine::repair::release_delegated;
 use crate::engine::request::Cancel;
@@ -45,8 +45,7 @@ pub(super) enum Kind {
     /// Reads who holds these locks.
     Inspect {
         names: Vec<Vec<u8>>,
-        /// The additional permits of a semaphore.
-        permits: Vec<Vec<u8>>,
+        permits: Permits,
     },
     /// Scans one batch of keys for those that match a glob pattern.
     Scan {

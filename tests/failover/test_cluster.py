@@ -141,6 +141,15 @@ def test_semaphore_uses_permits_of_responsive_shards(interface, kind, timeout):
         cluster.stop()
 
 
+def test_locked_does_not_read_each_possible_permit(cluster):
+    dlm = manager([cluster])
+    for node in cluster.nodes:
+        node.admin.config_resetstat()
+    assert not dlm.locked("r")
+    counts = [node.admin.info("commandstats").get("cmdstat_pttl", {"calls": 0})["calls"] for node in cluster.nodes]
+    assert sum(counts) == 1
+
+
 @pytest.mark.parametrize("names", [["{app}:7"], ["r"], ["b", "f"]], ids="+".join)
 def test_queue_is_on_shard_of_its_lock(cluster, names, caplog):
     owner = cluster.owner(names[0])

@@ -49,11 +49,11 @@ def extend(route: BaseRoute, resource: Any, lock_value: Any, ttl: Milliseconds) 
     return Operation.extend(route.manager, name, value, ttl)
 
 
-def inspect(route: BaseRoute, resources: Sequence[Any], permits: Sequence[Any] = ()) -> Operation:
-    """Return the operation that reads ``resources``, and the additional ``permits`` of a semaphore."""
-    names = [_encode_name(route, each) for each in resources]
+def inspect(route: BaseRoute, names: Sequence[Any], permits: Sequence[Any] = (), *, batch: bool = False) -> Operation:
+    """Return the operation that reads ``names``, and a semaphore's ``permits``: with ``batch``, only by ``MGET``."""
+    lock_names = [_encode_name(route, each) for each in names]
     permit_names = [_encode_name(route, each) for each in permits]
-    return Operation.inspect(route.manager, names, permit_names)
+    return Operation.inspect(route.manager, lock_names, permit_names, batch)
 
 
 def _encode_name(route: BaseRoute, resource: Any) -> tuple[Any, bytes]:

@@ -1,0 +1,71 @@
+"""``locked()`` agrees with ``status()``, for a bounded number of commands."""
+
+from __future__ import annotations
+
+import pytest
+
+from redlock import Redlock
+from redlock.testing import MemoryServers
+from support.clients import also_through_delegates
+from support.locks import TTL_SECONDS, manager, nothing_left, occupy
+
+pytestmark = pytest.mark.one_python
+
+
+def commands_of(server, call):
+    """Count the commands that ``call`` sends, except for the test's own."""
+    server.admin.config_resetstat()
+    call()
+    counts = {name.removeprefix("cmdstat_"): each["calls"] for name, each in server.admin.info("commandstats").items()}
+    return {name: count for name, count in counts.items() if count and not name.startswith("config")}
+
+
+@also_through_delegates
+def test_locked_sees_every_permit(interface, masters, delegates):
+    servers = masters(1)
+    dlm = interface.manager(servers, delegates=delegates, prefix="app:")
+    semaphore = dlm.semaphore("exports", 3, ttl=TTL_SECONDS)
+    leases = {lease.name: lease for lease in [semaphore.acquire() for _ in range(3)]}
+    assert dlm.locked("exports::rlpermit:1")
+    leases.pop("exports").release()
+    assert not dlm.locked("exports::rlpermit:1")
+    for lease in leases.values():
+        assert dlm.locked("exports")
+        assert dlm.locked(lease.name)
+        lease.release()
+    nothing_left(servers)
+    assert not dlm.locked("exports")
+
+
+def test_locked_sees_last_permit_in_memory():
+    servers = MemoryServers()
+    for server in servers:
+        server.set("exports::rlpermit:1000", "another", px=20_000)
+    assert Redlock(servers).locked("exports")
+
+
+def test_locked_sees_lock_whose_majority_includes_dead_server(servers):
+    dlm = manager(servers)
+    occupy(servers[:2])
+    servers[0].kill()
+    assert dlm.status("r")
+    assert dlm.locked("r")
+    assert dlm.mutex("r").locked()
+
+
+def test_free_name_costs_one_more_command(masters):
+    (server,) = masters(1)
+    dlm = manager([server])
+    assert not dlm.locked("r")
+    reads = {"getrange": 1, "pttl": 1, "zcount": 1}
+    assert commands_of(server, dlm.mutex("r").locked) == reads
+    assert commands_of(server, lambda: dlm.locked("r")) == {**reads, "mget": 1}
+
+
+def test_locked_reads_only_first_permit_without_mget(spawn, caplog):
+    server = spawn("--rename-command", "MGET", "")
+    dlm = manager([server])
+    occupy([server])
+    assert dlm.locked("r")
+    assert commands_of(server, lambda: dlm.locked("free")) == {"getrange": 1, "pttl": 1, "zcount": 1}
+    assert not caplog.records
