@@ -60,23 +60,17 @@ fn is_fault_of_master(master: &Master, error: &Error, request: &Request) -> bool
 /// Logs an error if failing masters prevented a quorum, unless that outage has already been logged as an error.
 pub(super) fn log_if_outage(masters: &Masters, request: &Request, votes: &[Vote]) {
     let failures = failures(masters, request, votes);
-    let logged = masters.iter().filter(|master| master.health().is_outage_logged()).count();
     let prevent_quorum = |count| !quorum::is_possible(masters.len(), count, request.quorum);
-    let is_new_outage = prevent_quorum(failures.len()) && !prevent_quorum(logged);
-    if !is_new_outage {
+    if !prevent_quorum(failures.len()) {
+        return;
+    }
+    let known = failures.iter().filter(|(master, _)| master.health().record_outage()).count();
+    if prevent_quorum(known) {
         return;
     }
 
-    let mut causes = Vec::new();
-    for (master, error) in failures {
-        master.health().mark_outage_logged();
-        causes.push(master.health().describe(error));
-    }
+    let causes: Vec<_> = failures.iter().map(|(master, error)| master.health().describe(error)).collect();
     let name = request.target.display_name();
-    let causes = causes.join("; ");
-    masters.event_log.push(
-        "outage",
-        Level::Error,
-        format!("gave up on lock '{name}' without a majority of servers: {causes}"),
-    );
+    let message = format!("gave up on lock '{name}' without a majority of servers: {}", causes.join("; "));
+    masters.event_log.push("outage", Level::Error, message);
 }

@@ -10,28 +10,28 @@ use std::sync::Mutex;
 use redis::Value;
 
 use crate::error::Error;
+use crate::master::Master;
 use crate::master::connection::{Connection, WaitReply};
-use crate::master::shared::SharedMaster;
 use crate::runtime::lock;
 use crate::wire::script::unexpected;
 
 /// Tracks the replication of one vote. Without `min_replicas`, nothing is sent and every vote is confirmed.
 #[derive(Debug)]
 pub struct Replication<'a> {
-    shared: &'a SharedMaster,
+    master: &'a Master,
     /// The `WAIT` that follows the most recent command. Set by [`Self::track`] and taken by [`Self::confirm`].
     wait: Mutex<Option<WaitReply>>,
 }
 
 impl<'a> Replication<'a> {
-    pub(super) const fn new(shared: &'a SharedMaster) -> Self {
-        Self { shared, wait: Mutex::new(None) }
+    pub(super) const fn new(master: &'a Master) -> Self {
+        Self { master, wait: Mutex::new(None) }
     }
 
     /// Returns whether votes must be acknowledged by replicas.
     #[must_use]
     pub fn is_required(&self) -> bool {
-        self.shared.guards.min_replicas > 0
+        self.master.shared.guards.min_replicas > 0
     }
 
     /// Runs `exchange`, following each of its commands with a `WAIT` in the same round trip. An exchange can send
@@ -42,7 +42,7 @@ impl<'a> Replication<'a> {
             let before = connection.commands_sent();
             let poll = exchange.as_mut().poll(cx);
             if self.is_required() && connection.commands_sent() != before {
-                *lock(&self.wait) = Some(connection.wait_for_replicas(self.shared.guards.min_replicas));
+                *lock(&self.wait) = Some(connection.wait_for_replicas(self.master.shared.guards.min_replicas));
             }
             poll
         })
@@ -53,7 +53,7 @@ impl<'a> Replication<'a> {
     /// the server rejects `WAIT`.
     pub async fn confirm(&self) -> Result<(), Error> {
         let Some(wait) = lock(&self.wait).take() else { return Ok(()) };
-        let required = self.shared.guards.min_replicas;
+        let required = self.master.shared.guards.min_replicas;
         let reply = wait.await.unwrap_or(Err(Error::Closed))?;
         let error = match reply {
             Value::Int(count) if count >= required.into() => return Ok(()),
@@ -65,7 +65,7 @@ impl<'a> Replication<'a> {
             }
             other => unexpected("WAIT", &other),
         };
-        self.shared.health.record_error_reply(&error);
+        self.master.health().record_error_reply(&error, self.master.now());
         Err(error)
     }
 }

@@ -10,7 +10,7 @@ use crate::master::connection_set::ConnectionSet;
 use crate::master::duplicates::Duplicates;
 use crate::master::endpoint::Endpoint;
 use crate::master::event_log::{EventLog, MasterLog};
-use crate::master::health::Health;
+use crate::master::health::{Health, Summary};
 use crate::master::quarantine::Guards;
 use crate::master::restarts::{Restarts, ServerIdentity};
 use crate::master::sentinel_epoch::SentinelEpoch;
@@ -89,6 +89,11 @@ impl SharedMaster {
     /// Locks and returns this master's cluster topology.
     pub fn topology(&self) -> MutexGuard<'_, Topology> {
         lock(&self.topology)
+    }
+
+    /// Returns this master's statistics at `now`.
+    pub fn summary(&self, now: Instant) -> Summary {
+        self.health.summary(self.restarts.quarantine(|| now), now)
     }
 
     /// Records the server's identity, which is `None` if the query is not permitted.

@@ -9,7 +9,7 @@ class ServerStats:
 
     Attributes:
         name: The server's address, as shown in log messages.
-        failure: The most recent error message, or ``None`` if there was no error or the server has responded since.
+        failure: The server's quarantine, or an error from the last minute that it has not recovered from, or ``None``.
         errors: The number of error replies and connection failures.
         timeouts: The number of times the server did not respond in time.
     """
@@ -22,7 +22,7 @@ class ServerStats:
 
 @dataclass(frozen=True)
 class Stats:
-    """A snapshot of a manager's counters.
+    """A snapshot of a manager's counters. A forked child counts from zero.
 
     Attributes:
         acquired: The number of locks and leases acquired.
