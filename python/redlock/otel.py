@@ -18,6 +18,7 @@ from opentelemetry.metrics import CallbackOptions, MeterProvider, Observation
 from opentelemetry.trace import Span, Status, StatusCode, TracerProvider
 
 from redlock import AsyncRedlock, Redlock, __version__
+from redlock._clients.servers import ServerSet
 from redlock._core.registry import Registry
 from redlock._core.types import as_text
 from redlock.instrumentation import Call, Hook
@@ -26,8 +27,6 @@ if TYPE_CHECKING:
     from redlock._redlock import Counters
 
 __all__ = ["hook", "instrument"]
-
-_OUTCOMES = ("acquired", "contended", "unavailable")
 
 # Guards the state of each `_Counts`. Also held across a fork, so that the child never inherits a locked mutex.
 _MUTEX = threading.Lock()
@@ -42,9 +41,9 @@ def instrument(
 ) -> None:
     """Enable tracing and metrics for ``manager``.
 
-    Emits the spans described in :func:`hook`, and three metrics: ``redlock.held`` (leases currently held),
-    ``redlock.calls`` (acquisition calls, by ``redlock.outcome``) and ``redlock.lost`` (lost leases). Each metric is
-    summed over all managers that report to the same meter provider.
+    Emits the spans described in :func:`hook`, and four metrics: ``redlock.held`` (leases currently held),
+    ``redlock.failing`` (servers that cannot grant locks), ``redlock.calls`` (acquisition calls, by ``redlock.outcome``)
+    and ``redlock.lost`` (lost leases). Each covers this process's managers that report to the same meter provider.
 
     Args:
         manager: The manager to instrument. Instrumentation does not keep the manager alive.
@@ -63,10 +62,9 @@ def instrument(
     if counts is new_counts:  # this is the provider's first manager
         meter = metrics.get_meter("redlock", __version__, meter_provider)
         meter.create_observable_gauge("redlock.held", [counts.held], description="Leases held now.")
+        meter.create_observable_gauge("redlock.failing", [counts.failing], description="Servers that cannot be used.")
         meter.create_observable_counter("redlock.calls", [counts.calls], description="Calls for a lock.")
-        meter.create_observable_counter(
-            "redlock.lost", [counts.lost], description="Leases that ended before their release."
-        )
+        meter.create_observable_counter("redlock.lost", [counts.lost], description="Leases lost before release.")
 
 
 def hook(tracer_provider: TracerProvider | None = None) -> Hook:
@@ -75,7 +73,7 @@ def hook(tracer_provider: TracerProvider | None = None) -> Hook:
     The spans are named ``redlock.acquire``, ``redlock.extend`` and ``redlock.release``. Their attributes are
     ``redlock.name``, ``redlock.ttl`` (in seconds), ``redlock.attempts``, ``redlock.queue_place`` (the call's position
     in the wait queue, if it had to wait) and ``redlock.outcome`` (see :attr:`redlock.instrumentation.Call.outcome`). A
-    span has one ``redlock.vote`` event for each server that failed.
+    span has one ``redlock.vote`` event per failed server. A failed span's ``error.type`` is its outcome or exception.
 
     Args:
         tracer_provider: The provider for spans. Defaults to the global tracer provider.
@@ -93,7 +91,12 @@ def hook(tracer_provider: TracerProvider | None = None) -> Hook:
             attributes["redlock.ttl"] = call.ttl
         name = f"redlock.{call.operation}"
         with tracer.start_as_current_span(name, kind=trace.SpanKind.CLIENT, attributes=attributes) as span:
-            yield
+            try:
+                yield
+            except Exception as error:
+                error_type = f"{type(error).__module__}.{type(error).__qualname__}"
+                span.set_attribute("error.type", error_type.removeprefix("builtins."))
+                raise
             _record_outcome(span, call)
 
     return trace_call
@@ -104,6 +107,7 @@ def _record_outcome(span: Span, call: Call) -> None:
         span.set_attribute("redlock.outcome", call.outcome)
         if call.outcome not in ("acquired", "extended", "released"):
             span.set_status(Status(StatusCode.ERROR, call.outcome))
+            span.set_attribute("error.type", call.outcome)
     if call.attempts:
         span.set_attribute("redlock.attempts", call.attempts)
     if call.queue_place:
@@ -120,7 +124,7 @@ class _Counts:
 
     def __init__(self) -> None:
         self._managers: dict[Counters, weakref.ref[Redlock | AsyncRedlock]] = {}
-        self._retired_totals: Counter[str] = Counter()  # of the managers that were garbage-collected
+        self._retired_totals: Counter[tuple[int, str]] = Counter()  # of collected managers, by process ID and name
 
     def add(self, manager: Redlock | AsyncRedlock) -> None:
         """Include a manager in the totals, without keeping it alive."""
@@ -129,26 +133,40 @@ class _Counts:
             self._managers[manager._redlock_state.counters] = weakref.ref(manager)
 
     def held(self, _: CallbackOptions) -> Iterable[Observation]:
-        held = sum(len(Registry.current().held(counters)) for counters in self._managers.copy())
-        return [Observation(held)]
+        return [Observation(sum(len(Registry.current().held(each.counters)) for each in self._server_sets()))]
+
+    def failing(self, _: CallbackOptions) -> Iterable[Observation]:
+        servers = [pair for each in self._server_sets() for pair in zip(each.names, each.engine.health(), strict=True)]
+        return [Observation(len({name for name, health in servers if health.failure}))]
 
     def lost(self, _: CallbackOptions) -> Iterable[Observation]:
         return [Observation(self._sum("lost"))]
 
     def calls(self, _: CallbackOptions) -> Iterable[Observation]:
-        return [Observation(self._sum(outcome), {"redlock.outcome": outcome}) for outcome in _OUTCOMES]
+        outcomes = ("acquired", "contended", "unavailable")
+        return [Observation(self._sum(outcome), {"redlock.outcome": outcome}) for outcome in outcomes]
 
     def _sum(self, name: str) -> int:
         with _MUTEX:
             self._retire_dead_managers()
-            return self._retired_totals[name] + sum(counters.totals()[name] for counters in self._managers)
+            retired = sum(peer._retired_totals[os.getpid(), name] for peer in self._peers())
+            return retired + sum(counters.totals()[name] for peer in self._peers() for counters in peer._managers)
+
+    def _server_sets(self) -> list[ServerSet]:
+        managers = [manager() for peer in self._peers() for manager in peer._managers.copy().values()]
+        return [servers for each in managers if each is not None and (servers := each._redlock_state.server_set)]
+
+    def _peers(self) -> list["_Counts"]:
+        """Return all totals of this provider. It has two if it was passed explicitly before it became global."""
+        of_global = [_COUNTS[key] for key in (metrics, metrics.get_meter_provider()) if key in _COUNTS]
+        return of_global if self in of_global else [self]
 
     def _retire_dead_managers(self) -> None:
         """Move the counts of garbage-collected managers to ``_retired_totals``. The caller holds ``_MUTEX``."""
         dead = [counters for counters, manager in self._managers.items() if manager() is None]
         for counters in dead:
             del self._managers[counters]
-            self._retired_totals.update({name: counters.totals()[name] for name in (*_OUTCOMES, "lost")})
+            self._retired_totals.update({(os.getpid(), name): count for name, count in counters.totals().items()})
 
 
 # The totals of each meter provider.

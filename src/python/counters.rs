@@ -6,6 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use pyo3::prelude::*;
 
+use crate::host::per_process::PerProcess;
+
 #[derive(Debug, Default)]
 pub(super) struct Counter(AtomicU64);
 
@@ -31,27 +33,27 @@ pub(super) struct Counts {
     pub(super) unanswered_releases: Counter,
 }
 
-/// The statistics of one manager. A forked child starts from the parent's counts.
+/// The statistics of one manager. A forked child counts from zero.
 #[pyclass(frozen, weakref, module = "redlock._redlock")]
-#[derive(Default)]
-pub(super) struct Counters(pub(super) Arc<Counts>);
+pub(super) struct Counters(pub(super) Arc<PerProcess<Arc<Counts>>>);
 
 #[pymethods]
 impl Counters {
     #[new]
     fn new() -> Self {
-        Self::default()
+        Self(Arc::new(PerProcess::new()))
     }
 
     fn totals(&self) -> HashMap<&'static str, u64> {
+        let counts = self.0.current();
         HashMap::from([
-            ("acquired", self.0.acquired.get()),
-            ("contended", self.0.contended.get()),
-            ("unavailable", self.0.unavailable.get()),
-            ("extended", self.0.extended.get()),
-            ("lost", self.0.lost.get()),
-            ("released", self.0.released.get()),
-            ("unanswered_releases", self.0.unanswered_releases.get()),
+            ("acquired", counts.acquired.get()),
+            ("contended", counts.contended.get()),
+            ("unavailable", counts.unavailable.get()),
+            ("extended", counts.extended.get()),
+            ("lost", counts.lost.get()),
+            ("released", counts.released.get()),
+            ("unanswered_releases", counts.unanswered_releases.get()),
         ])
     }
 }

@@ -9,6 +9,7 @@ import sys
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import Mock
 
 import pytest
 from opentelemetry.sdk.metrics import MeterProvider
@@ -18,7 +19,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from redlock import CannotObtainLock, LockContended, QuorumUnavailable, Redlock, otel
-from support import loops
+from support import loops, programs
 from support.clients import also_through_delegates
 from support.locks import TTL, TTL_SECONDS, amanager, atake, held, manager, nothing_left, take, warm
 from support.scripted import NIL
@@ -138,6 +139,100 @@ def test_metrics_include_garbage_collected_managers(servers):
     assert collected.metrics() == before
     for lease in leases:
         lease.release()
+
+
+def test_failed_span_has_error_type(masters):
+    (server,) = masters(1)
+    dlm = manager([server], retry_count=1)
+    collected = Collected(dlm)
+    assert dlm.lock("r", TTL)
+    assert not dlm.lock("r", TTL)
+    server.kill()
+    assert not dlm.lock("r", TTL)
+    for error in (KeyError, subprocess.SubprocessError):
+        dlm.get_unique_id = Mock(side_effect=error)
+        with pytest.raises(error):
+            dlm.lock("r", TTL)
+    types = [span.attributes.get("error.type") for span in collected.spans()]
+    assert types == [None, "contended", "unavailable", "KeyError", "subprocess.SubprocessError"]
+    assert [span.status.is_ok for span in collected.spans()] == [True, False, False, False, False]
+
+
+def test_failing_gauge_counts_each_server_once(servers):
+    first, second = manager(servers), amanager(servers)
+    collected = Collected(first, second)
+    servers[0].kill()
+    assert first.lock("r", TTL)
+    wait_until(lambda: first.stats().servers[0].failure)
+    assert collected.metrics()["redlock.failing",] == 1
+
+
+COUNTED = """
+import gc
+from opentelemetry import metrics
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+from redlock import otel
+
+reader = InMemoryMetricReader()
+provider = MeterProvider([reader], shutdown_on_exit=False)
+
+def used_manager(name):
+    dlm = Redlock([sys.argv[1]])
+    assert dlm.lock(name, 20_000)
+    return dlm
+
+def acquired(reader=reader):
+    (scope,) = reader.get_metrics_data().resource_metrics[0].scope_metrics
+    (calls,) = (metric for metric in scope.metrics if metric.name == "redlock.calls")
+    return sum(point.value for point in calls.data.data_points)
+"""
+
+
+@pytest.mark.linux("fork")
+def test_forked_child_counts_only_its_own_calls(masters):
+    source = """
+kept, dropped, late = map(used_manager, "abc")
+otel.instrument(kept, meter_provider=provider)
+otel.instrument(dropped, meter_provider=provider)
+del dropped
+gc.collect()
+say(acquired())
+if fork() == 0:
+    otel.instrument(late, meter_provider=provider)
+    say(acquired(), kept.stats().acquired)
+    assert kept.lock("d", 20_000)
+    say(acquired(), kept.stats().acquired)
+    os._exit(0)
+os.wait()
+say(acquired(), kept.stats().acquired)
+"""
+    assert programs.run(COUNTED + source, masters(1)[0].url).splitlines() == ["2", "0 0", "1 1", "2 1"]
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "explicit; make_global; default",
+        "explicit; default; make_global",
+        "default; explicit; make_global",
+        "make_global; explicit; default",
+    ],
+)
+@pytest.mark.one_python
+def test_provider_counts_all_managers_whenever_it_becomes_global(masters, steps):
+    source = """
+first, second, other = map(used_manager, "abc")
+other_reader = InMemoryMetricReader()
+otel.instrument(other, meter_provider=(other_provider := MeterProvider([other_reader], shutdown_on_exit=False)))
+explicit = lambda: otel.instrument(first, meter_provider=provider)
+default = lambda: otel.instrument(second)
+make_global = lambda: metrics.set_meter_provider(provider)
+for step in sys.argv[2].split("; "):
+    globals()[step]()
+say(acquired(), acquired(other_reader))
+"""
+    assert programs.run(COUNTED + source, masters(1)[0].url, steps) == "2 1\n"
 
 
 BYTES = """
