@@ -77,7 +77,7 @@ impl World {
 
     /// Checks that each race had a winner. A race consists of the calls that began at the same moment.
     ///
-    /// Limit (how-it-works.md): a delayed caller can leave a race unsettled. Those races are only counted, and the long
+    /// Limit (design.md): a delayed caller can leave a race unsettled. Those races are only counted, and the long
     /// run checks that they are rare.
     fn check_races(&mut self) {
         let starts: BTreeSet<_> = self.history.ops.iter().map(|call| call.wait.start).collect();
@@ -167,7 +167,7 @@ impl World {
             self.check_races();
         }
         if self.plan.scenario == Scenario::HighLatency && self.stats.acquisitions == 0 {
-            // Limit (how-it-works.md): callers that lock different sets of names can keep splitting the votes.
+            // Limit (design.md): callers that lock different sets of names can keep splitting the votes.
             let ops = self.ops_where(|call| !self.competed_with_other_names(call));
             if !ops.is_empty() {
                 self.violation(Violation::NoProgressAtHighLatency, &ops, "no lock was acquired in the whole run");

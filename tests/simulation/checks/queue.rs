@@ -57,7 +57,7 @@ impl World {
         let last_active_at = in_session.map(|other| other.last_active_at).max();
         let idle_since = free_at.flatten().copied().max(last_active_at).unwrap_or(0);
 
-        // Limit (how-it-works.md): it takes about a second to skip each crashed or frozen waiter.
+        // Limit (design.md): it takes about a second to skip each crashed or frozen waiter.
         let mut sleep = self.plan.retry_delay + LOST_NOTIFICATIONS_DELAY;
         if !self.plan.is_fault_free() || !self.are_drivers_prompt() {
             sleep += STOPPED_WAITERS_DELAY;
@@ -115,7 +115,7 @@ impl World {
             allowed += 3 * MAX_PUSH_DELAY;
         }
         if self.plan.is_semaphore {
-            // Limit (how-it-works.md): a semaphore is polled while a permit is free. `MGET` also does not report when a
+            // Limit (design.md): a semaphore is polled while a permit is free. `MGET` also does not report when a
             // permit expires, which none does under overload.
             allowed += if self.plan.scenario == Scenario::Overload { as_nanos(MAX_POLL_DELAY) } else { SECOND };
         }
@@ -279,7 +279,7 @@ impl World {
 
     /// Whether the last round of a call lost its fencing token, because an operator deleted the lock in mid-round.
     ///
-    /// Limit (how-it-works.md): a call whose attempt fails although the lock is free leaves the queue for a retry delay.
+    /// Limit (design.md): a call whose attempt fails although the lock is free leaves the queue for a retry delay.
     fn backs_off_after_refused_token(&self, op: &Op) -> bool {
         op.lock_values.last().is_some_and(|lock_value| {
             self.history.rounds[lock_value].has_refused_token && self.was_deleted(&op.resources, lock_value)

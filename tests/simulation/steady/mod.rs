@@ -222,7 +222,7 @@ impl SteadyPlan {
         let index = usize::try_from(seed % Self::combination_count()).unwrap();
         let (fault, lock, has_tracking) = Self::combinations()[index];
         let servers = if fault.needs_several_servers() { 3 } else { one_of(&mut random, &[1, 3]) };
-        // Limit (how-it-works.md): among exclusive waiters, a client that reaches fewer servers gets fewer turns.
+        // Limit (design.md): among exclusive waiters, a client that reaches fewer servers gets fewer turns.
         let lock = if fault == SteadyFault::Partition { Lock::ReadWrite } else { lock };
         // Where many calls run at once, a long round trip keeps their number, and so the cost of a run, small.
         let is_crowded = lock == Lock::LargeSemaphore || fault.is_overload();
