@@ -39,7 +39,7 @@ impl ResolvesClientCert for NoCertificate {
 }
 
 /// Returns the cryptography that rustls uses. See "Design decisions" in `docs/design.md` for why this is ring.
-#[expect(deprecated, reason = "aws-lc-rs hung about one in a thousand children forked during TLS connection setup")]
+#[expect(deprecated, reason = "with aws-lc-rs, a child can hang if it is forked while TLS connections are opening")]
 pub(super) fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
