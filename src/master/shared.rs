@@ -54,6 +54,7 @@ impl SharedMasters {
                 restarts: Restarts::new(log.clone(), Arc::clone(&pool.guards)),
                 sentinel_epoch: SentinelEpoch::default(),
                 is_failover_announced: Arc::default(),
+                subscriptions: ConnectionSet::new(Arc::new(Semaphore::new(0))), // never reserved
                 topology: Mutex::default(),
                 log,
                 guards: Arc::clone(&pool.guards),
@@ -79,6 +80,8 @@ pub struct SharedMaster {
     pub(super) sentinel_epoch: SentinelEpoch,
     /// Set when any session reads an announcement from a sentinel.
     pub(super) is_failover_announced: Arc<AtomicBool>,
+    /// The connections of all sessions to the sentinels.
+    pub(super) subscriptions: ConnectionSet,
     topology: Mutex<Topology>,
     pub(super) log: MasterLog,
     pub(super) guards: Arc<Guards>,

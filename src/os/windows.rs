@@ -98,6 +98,12 @@ pub const fn has_hung_up(_: &impl AsFd) -> bool {
     false
 }
 
+/// Returns `false`, because the standard library cannot poll a socket on Windows.
+#[must_use]
+pub const fn is_readable(_: &impl AsFd) -> bool {
+    false
+}
+
 /// Returns 0, because the standard library does not expose inode numbers on Windows.
 #[must_use]
 pub const fn inode(_: &Metadata) -> u64 {
