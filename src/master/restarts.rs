@@ -286,6 +286,29 @@ mod tests {
         Guards::new(true, ttl_ms)
     }
 
+    /// Returns whether `successor` starts a grace period at `now`, if its predecessor last replied at 1000.
+    fn starts_grace_period(successor: &ServerIdentity, now: u64) -> bool {
+        let mut incarnations = Incarnations::default();
+        incarnations.record(&server("predecessor", 500), at(1000));
+        incarnations.record(successor, at(now));
+        assert_eq!(incarnations.current, 1, "holders check their leases in either case");
+        incarnations.grace_ends_at.is_some()
+    }
+
+    #[test]
+    fn only_recent_restart_starts_grace_period() {
+        assert!(starts_grace_period(&server("restarted", 59), 2000));
+        assert!(!starts_grace_period(&server("restarted", 61), 2000));
+    }
+
+    #[test]
+    fn only_recent_failover_starts_grace_period() {
+        let promotion = Some(Promotion { id: "id".into(), age: Duration::ZERO });
+        let promoted = ServerIdentity { promotion, ..server("promoted", 500) };
+        assert!(starts_grace_period(&promoted, 1059));
+        assert!(!starts_grace_period(&promoted, 1061));
+    }
+
     #[test]
     fn long_running_master_is_not_quarantined() {
         let quarantine = MasterHistory::default().check_server(&server("a", 500), at(1000)).unwrap();

@@ -1,0 +1,200 @@
+"""Who waits for the grace period after a restart, and what noticing a restart costs everyone else."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from redlock import LockLost, Redlock
+from support.locks import HANG_TIMEOUT, TTL, take, warm
+from support.restarts import GRACE_PERIOD, LONG_TTL, RESTART
+from support.servers import wait_until
+from support.topology import replicate
+
+
+@pytest.fixture
+def server(spawn):
+    return spawn()
+
+
+def grace_periods(caplog):
+    """The number of logged grace periods."""
+    return sum("new leases wait" in message for message in caplog.messages)
+
+
+def lock_once(dlm):
+    take(dlm, timeout=HANG_TIMEOUT).release()
+
+
+def commands(server):
+    """The number of calls of each command, except the test's own."""
+    stats = server.admin.info("commandstats")
+    return {name: stat["calls"] for name, stat in stats.items() if name != "cmdstat_info"}
+
+
+# -- who waits ---------------------------------------------------------------------------------------------------------
+
+
+def test_new_leases_wait_out_grace_period_but_lock_does_not(spawn, caplog):
+    server = spawn(aof=True)
+    dlm = Redlock([server.url], retry_count=1)
+
+    def finished_at(call):
+        assert call()
+        return time.monotonic()
+
+    calls = [
+        dlm.skip_if_locked("skipped")(lambda: True),
+        lambda: take(dlm, "single attempt", timeout=0).release() is None,
+        lambda: take(dlm, "short timeout", timeout=0.05).release() is None,
+        dlm.semaphore("permits", 2, timeout=0)(lambda: True),
+        dlm.rwlock("read", timeout=0).read(lambda: True),
+    ]
+    with dlm.mutex("r", ttl=LONG_TTL) as lease, ThreadPoolExecutor(len(calls)) as threads:
+        start = time.monotonic()
+        server.restart()
+        wait_until(lambda: dlm.lock("plain", TTL))
+        assert grace_periods(caplog) == 0
+        assert min(threads.map(finished_at, calls)) >= start + GRACE_PERIOD
+        assert lease.owned()  # the restart kept the data
+    assert grace_periods(caplog) == 1
+
+
+@pytest.mark.timing
+def test_lock_does_not_wait(server):
+    dlm = Redlock([server.url], retry_count=1)
+    lock_once(dlm)
+    server.restart()
+    start = time.monotonic()
+    assert dlm.lock("r", TTL)
+    assert time.monotonic() - start < GRACE_PERIOD / 2
+
+
+def test_no_wait_on_first_contact_or_dropped_connection(server, caplog):
+    dlm = Redlock([server.url])
+    lock_once(dlm)
+    server.admin.client_kill_filter(_type="normal", skipme=True)
+    lock_once(dlm)
+    assert grace_periods(caplog) == 0
+
+
+@pytest.mark.slow
+def test_no_wait_on_first_contact_with_promoted_server(spawn, caplog):
+    master, replica = spawn(), spawn()
+    replicate(master, replica)
+    replica.admin.replicaof("NO", "ONE")
+    lock_once(Redlock([replica.url]))
+    assert grace_periods(caplog) == 0
+
+
+@pytest.mark.timing
+def test_no_wait_after_restart_of_minority(servers, caplog):
+    dlm = Redlock([server.url for server in servers])
+    warm(dlm, servers)
+    servers[0].restart()
+    start = time.monotonic()
+    for number in range(20):
+        take(dlm, f"r{number}", timeout=0).release()
+    assert time.monotonic() - start < GRACE_PERIOD / 2
+    assert grace_periods(caplog) == 0
+
+
+@pytest.mark.timing
+def test_no_wait_behind_proxy_with_several_servers(spawn, make_proxy, caplog):
+    servers = [spawn(), spawn()]
+    wait_until(lambda: servers[1].info("uptime_in_seconds") >= 3)
+    proxy = make_proxy(servers[0])
+    dlm = Redlock([proxy.url])
+    for server in servers * 2:
+        proxy.repoint(server)
+        lock_once(dlm)
+    assert grace_periods(caplog) == 0
+
+
+# -- what it costs -----------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.timing
+def test_held_leases_cost_healthy_server_nothing(interface, server):
+    dlm = interface.manager([server])
+    leases = [take(dlm, f"r{number}", ttl=LONG_TTL) for number in range(20)]
+    before = commands(server), server.info("total_connections_received")
+    time.sleep(1)
+    assert (commands(server), server.info("total_connections_received")) == before
+    assert len(server.connections()) == 1
+    for lease in leases:
+        lease.release()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["closes connections", "flaps"])
+def test_unsteady_server_causes_no_storm(server, make_proxy, caplog, fault):
+    proxy = make_proxy(server)
+    dlm = Redlock([proxy.url])
+    leases = [take(dlm, f"r{number}", ttl=LONG_TTL) for number in range(20)]
+    start = time.monotonic()
+    while time.monotonic() < start + 1.2:
+        if fault == "flaps":
+            proxy.refuse()
+        proxy.close()
+        time.sleep(0.01)
+        proxy.accept()
+        time.sleep(0.01)
+    assert len(proxy.links) <= 5 + 8 * (time.monotonic() - start)
+    assert len(caplog.messages) <= 2
+    for lease in leases:
+        lease.release()
+
+
+@pytest.mark.timing
+def test_surplus_idle_connections_are_closed_while_lease_is_held(server):
+    dlm = Redlock([server.url])
+    with dlm.mutex("r", ttl=LONG_TTL), ThreadPoolExecutor(6) as threads:
+        all_started = threading.Barrier(6)
+
+        def open_connection(number):
+            all_started.wait()
+            server.client().client_pause(200)  # so that the calls overlap
+            dlm.unlock(dlm.lock(f"r{number}", TTL))
+
+        list(threads.map(open_connection, range(6)))
+
+        def count_connections():
+            dlm.unlock(dlm.lock("trim", TTL))
+            time.sleep(0.1)
+            return sum("pause" not in client["cmd"] for client in server.connections())
+
+        assert count_connections() > 2
+        wait_until(lambda: count_connections() <= 2, 30)
+
+
+# -- a hidden identity -------------------------------------------------------------------------------------------------
+
+
+def assert_restart_goes_unnoticed(url, server, caplog):
+    """A restart causes neither a restoration nor a wait, and the next check finds the loss."""
+    dlm = Redlock([url])
+    with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=LONG_TTL) as lease:
+        server.restart()
+        take(dlm, "other", timeout=HANG_TIMEOUT).release()
+        assert not lease.owned()
+        time.sleep(0.5)
+        assert server.get("r") is None
+    assert RESTART not in str(caught.value)
+    assert grace_periods(caplog) == 0
+
+
+@pytest.mark.slow
+def test_user_without_info_permission(spawn, caplog):
+    server = spawn("--user", "app", "on", ">secret", "~*", "&*", "+@all", "-info")
+    assert_restart_goes_unnoticed(f"redis://app:secret@{server.host}:{server.port}", server, caplog)
+    assert server.admin.acl_log() == []
+
+
+@pytest.mark.check
+@pytest.mark.linux("twemproxy")
+def test_twemproxy(server, twemproxy, caplog):
+    assert_restart_goes_unnoticed(twemproxy(server), server, caplog)

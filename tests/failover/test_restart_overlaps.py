@@ -1,0 +1,276 @@
+"""With default settings, no rival enters a running block after a restart or a failover has lost the key."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from types import SimpleNamespace
+
+import pytest
+
+from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
+from support.command import command, urls
+from support.locks import HANG_TIMEOUT, assert_refused, held
+from support.programs import Program, source_of
+from support.restarts import GRACE_PERIOD, LONG_TTL, RESTART, cut_off, stranger
+from support.servers import wait_until
+from support.topology import GOSSIP, SERVICE, Sentinel, replicate
+
+# For each lock of `programs/restart_holder.py`, one that conflicts with it.
+CONFLICTS = {
+    "r": lambda dlm, **options: dlm.mutex("r", **options),
+    "second": lambda dlm, **options: dlm.mutex("second", **options),
+    "permits": lambda dlm, **options: dlm.semaphore("permits", 2, **options),
+    "read": lambda dlm, **options: dlm.rwlock("read", **options).write,
+    "written": lambda dlm, **options: dlm.rwlock("written", **options).read,
+    "never renewed": lambda dlm, **options: dlm.mutex("never renewed", **options),
+    "min_hold": lambda dlm, **options: dlm.mutex("min_hold", **options),
+}
+
+
+class Rivals:
+    """Two threads for each lock, which stop once they have acquired it. One waits, and the other polls."""
+
+    def __init__(self, dlm, names=tuple(CONFLICTS), **options):
+        self._dlm, self._names, self._options = dlm, names, options
+        self._entered = []
+        self._refusals = Counter()
+        self._is_stopped = False
+        self._threads = [
+            threading.Thread(target=self._contend, args=(name, timeout), daemon=True)
+            for name in names
+            for timeout in (0, HANG_TIMEOUT)
+        ]
+
+    def __enter__(self):
+        for thread in self._threads:
+            thread.start()
+        return self
+
+    def __exit__(self, *error):
+        self._is_stopped = True
+
+    def _contend(self, name, timeout):
+        while not self._is_stopped:
+            try:
+                with CONFLICTS[name](self._dlm, timeout=timeout, **self._options):
+                    self._entered.append(name)
+                    return
+            except LockContended:
+                self._refusals[name] += 1
+            except QuorumUnavailable:
+                pass
+            time.sleep(0.05)
+
+    def assert_kept_out(self):
+        """Wait until each lock was found held in an attempt that began after this call."""
+        before = self._refusals.copy()
+        wait_until(lambda: self._entered or all(self._refusals[name] > before[name] + 1 for name in self._names), 30)
+        assert self._entered == []
+
+    def assert_admitted(self):
+        wait_until(lambda: not any(thread.is_alive() for thread in self._threads), 30, "every rival's turn")
+        assert len(self._entered) == len(self._threads)
+
+
+@contextlib.contextmanager
+def holding(*places, host="threads", ttl=LONG_TTL, **options):
+    """Run a process that is inside a block of each kind of lock."""
+    prelude = "from gevent import monkey; monkey.patch_all()\n" if host == "gevent" else ""
+    settings = json.dumps([host, [place.url for place in places], options, ttl])
+    with Program(source_of("restart_holder"), settings, prelude=prelude) as holder:
+        assert holder.hear() == "held"
+        yield holder
+
+
+def exit_blocks(holder, rivals, expected=RESTART):
+    """Check that the rivals enter only once the blocks have exited, and that each block ends as ``expected``."""
+    time.sleep(GRACE_PERIOD)
+    rivals.assert_kept_out()
+    holder.say()
+    code, out, err = holder.finish()
+    assert (code, err) == (0, "")
+    assert [result for result in json.loads(out) if expected not in result] == []
+    rivals.assert_admitted()
+
+
+@contextlib.contextmanager
+def contest(*places, expected=RESTART, **options):
+    """Run a holder and its rivals, and check that the fault in the ``with`` block lets no rival in."""
+    with holding(*places, **options) as holder, Rivals(Redlock([place.url for place in places])) as rivals:
+        rivals.assert_kept_out()
+        yield
+        exit_blocks(holder, rivals, expected)
+
+
+@pytest.fixture
+def pair(spawn):
+    """A master and its replica."""
+    master, replica = spawn(), spawn()
+    replicate(master, replica)
+    return master, replica
+
+
+# -- restarts ----------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("host", ["threads", "asyncio"])
+def test_restored_locks_keep_rivals_out(spawn, make_proxy, host):
+    """The rivals cannot reconnect before the holder, which a busy machine may stall for a whole grace period."""
+    server = spawn()
+    network = make_proxy(server)
+    with holding(server, host=host) as holder:
+        keys = sorted(server.keys())
+        values = server.admin.mget(keys)
+        with Rivals(Redlock([network.url])) as rivals:
+            rivals.assert_kept_out()
+            network.refuse()
+            server.restart()
+            wait_until(lambda: server.admin.exists(*keys) == len(keys), what="the restored keys")
+            wait_until(lambda: server.admin.mget(keys) == values, what="the same values")
+            network.accept()
+            exit_blocks(holder, rivals)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("host", ["threads", "asyncio", "blocked loop", "gevent"])
+def test_block_that_outlasts_its_ttl_keeps_rivals_out(spawn, host):
+    if host == "gevent":
+        pytest.importorskip("gevent")
+    server = spawn()
+    with contest(server, host=host, ttl=1.5):
+        server.restart()
+        time.sleep(1)
+        assert_refused(stranger(server), timeout=0)
+
+
+@pytest.mark.timing
+def test_run_keeps_rivals_out_until_its_job_has_stopped(spawn):
+    server = spawn()
+    job = "import signal, sys; signal.signal(15, lambda *_: print('stopping')); print('started'); sys.stdin.readline()"
+    words = ["run", *urls([server]), "--ttl", "1500ms", "--kill-after", "30s", "r", "--", sys.executable, "-uc", job]
+    with command(*words, stdin=subprocess.PIPE) as run:
+        assert run.stdout.readline() == "started\n"
+        with Rivals(Redlock([server.url]), ["r"]) as rivals:
+            rivals.assert_kept_out()
+            server.restart()
+            assert run.stdout.readline() == "stopping\n"
+            time.sleep(GRACE_PERIOD)
+            rivals.assert_kept_out()
+            _, err = run.communicate("\n")
+            rivals.assert_admitted()
+    assert run.returncode == 76
+    assert RESTART in err
+
+
+@pytest.mark.timing
+def test_grace_period_starts_when_loading_ends(spawn):
+    """The snapshot predates the locks, and takes longer than a grace period to load."""
+    server = spawn("--key-load-delay", "25000", "--loading-process-events-interval-bytes", "1024")
+    server.admin.config_set("rdbcompression", "no")
+    server.admin.mset({f"data{number}": "x" * 1024 for number in range(100)})
+    server.admin.save()
+    with contest(server):
+        start = time.monotonic()
+        server.restart()
+        assert time.monotonic() - start > GRACE_PERIOD
+
+
+@pytest.mark.timing
+def test_restart_of_master_with_min_replicas(pair):
+    master, _ = pair
+    with contest(master, min_replicas=1):
+        master.restart()
+
+
+@pytest.mark.timing
+def test_block_that_outlasts_restart_guard(spawn):
+    server = spawn()
+    mutex = Redlock([server.url], restart_guard=1.5).mutex("r", ttl=1.5)
+    mutex.acquire()
+    with Rivals(stranger(server, restart_guard=1.5), ["r"], ttl=1.5) as rivals:
+        with pytest.raises(LockLost, match=RESTART), mutex.lease:
+            rivals.assert_kept_out()
+            server.restart()
+            time.sleep(GRACE_PERIOD)
+            rivals.assert_kept_out()
+        rivals.assert_admitted()
+
+
+@pytest.mark.timing
+def test_restart_of_one_of_two_servers(spawn):
+    servers = [spawn(), spawn()]
+    with contest(*servers):
+        servers[0].restart()
+
+
+@pytest.mark.timing
+def test_leases_survive_rolling_restart_of_three_servers(spawn):
+    servers = [spawn(), spawn(), spawn()]
+    with contest(*servers, expected="kept"):
+        for server in servers:
+            wait_until(lambda: None not in held(servers), GRACE_PERIOD, "a backfill")
+            time.sleep(0.3)  # for the other locks
+            server.restart()
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("has_proxy", [False, True])
+def test_rival_that_starts_during_outage(spawn, make_proxy, has_proxy):
+    server = spawn()
+    address = make_proxy(server) if has_proxy else server
+    with holding(address) as holder:
+        server.kill()
+        with Rivals(Redlock([address.url])) as rivals:
+            time.sleep(0.3)
+            server.start()
+            exit_blocks(holder, rivals)
+
+
+@pytest.mark.timing
+def test_proxy_that_closes_connections_during_outage(spawn, make_proxy):
+    server = spawn()
+    with contest(make_proxy(server)):
+        server.kill()
+        time.sleep(0.5)
+        server.start()
+
+
+# -- failovers to a replica that has missed the keys -------------------------------------------------------------------
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("promotion_delay", [0, 1.5])
+def test_failover_behind_one_address(pair, make_proxy, promotion_delay):
+    master, replica = pair
+    address = make_proxy(master)
+    cut_off(replica)
+    with contest(address):
+        master.kill()
+        address.repoint(replica)
+        time.sleep(promotion_delay)
+        replica.admin.replicaof("NO", "ONE")
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("is_master_killed, host", [(True, "threads"), (False, "threads"), (False, "blocked loop")])
+def test_sentinel_failover(kind, pair, is_master_killed, host):
+    """A master that stays up also keeps the holder's connection open."""
+    master, replica = pair
+    sentinel = Sentinel(kind, master, None)
+    try:
+        wait_until(lambda: [each["flags"] for each in sentinel.admin.sentinel_slaves(SERVICE)] == ["slave"], GOSSIP)
+        cut_off(replica)
+        service = SimpleNamespace(url=f"redis+sentinel://{sentinel.host}:{sentinel.port}/{SERVICE}")
+        with contest(service, host=host):
+            if is_master_killed:
+                master.kill()
+            sentinel.ask("FAILOVER", SERVICE)
+            wait_until(lambda: sentinel.admin.sentinel_master(SERVICE)["port"] == replica.port, GOSSIP)
+    finally:
+        sentinel.stop()

@@ -1,0 +1,38 @@
+"""Helpers for tests in which a restart or a failover loses a held lock."""
+
+from __future__ import annotations
+
+import itertools
+from typing import TYPE_CHECKING, Any
+
+from redlock import Redlock
+
+from .servers import wait_until
+
+if TYPE_CHECKING:
+    from .locks import HasUrl
+    from .servers import Server
+
+GRACE_PERIOD = 2.0  # seconds
+LONG_TTL = 120  # seconds; no renewal is due during a test, so only a restart explains one
+RESTART = "restart or failover"  # part of the message of a loss
+
+_NUMBERS = itertools.count()
+
+
+def stranger(*places: HasUrl, **options: Any) -> Redlock:
+    """A manager with its own pool. Like a new process, it knows nothing about these servers."""
+    return Redlock([f"{place.url}?client_name=stranger{next(_NUMBERS)}" for place in places], **options)
+
+
+def restart_until_restored(server: Server, lease: Any) -> None:
+    """Restart an only server without its data, and wait until it has the lost lease's value again."""
+    server.restart()
+    wait_until(lambda: server.get(lease.name) == lease.key, what="the restored key")
+    assert lease.lost
+
+
+def cut_off(replica: Server) -> None:
+    """Make a replica miss all later writes, because it cannot authenticate with its master."""
+    replica.admin.config_set("masterauth", "wrong")
+    replica.admin.client_kill_filter(_type="master")
