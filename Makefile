@@ -214,10 +214,11 @@ model: mutants # model-check the fencing protocol with large bounds; takes minut
 sim-docs: mutants # regenerate the tables in docs/internals/simulation.md
 	WRITE_DOCS=1 MUTANT_SEEDS=6000 BROKEN_SEEDS=500 $(LONG_TESTS) --test simulation -- --nocapture --test-threads=1 broken every
 
-chaos: $(TESTABLE) # inject faults (SECONDS=120, SEED=n), failovers (FAILOVERS=50) and cluster changes (needs redis-cli)
+chaos: $(TESTABLE) # inject faults (SECONDS=120, SEED=n), failovers (FAILOVERS=50), restarts and cluster changes (needs redis-cli)
 	PYTHONPATH=tests $(BIN)/python -m chaos.random_faults --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
 	PYTHONPATH=tests $(BIN)/python -m chaos.random_faults --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED)) --distance 0.07
 	PYTHONPATH=tests $(BIN)/python -m chaos.failover $(if $(FAILOVERS),--failovers $(FAILOVERS))
+	PYTHONPATH=tests $(BIN)/python -m chaos.restarts $(if $(RESTART_SECONDS),--seconds $(RESTART_SECONDS))
 	PYTHONPATH=tests $(BIN)/python -m chaos.cluster $(if $(CLUSTER_SECONDS),--seconds $(CLUSTER_SECONDS))
 
 test-python: $(TESTABLE) .venv/.bytecode # run the fast Python tests

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 import redis
 
 from support.programs import source_of
+from support.restarts import cut_off
 from support.servers import ServerKind, wait_until
 from support.topology import SERVICE, SentinelGroup
 
@@ -76,8 +77,7 @@ def killed(group: SentinelGroup) -> None:
 def cut(group: SentinelGroup) -> None:
     """The replica cannot authenticate with the master for two seconds, and then the master is killed."""
     replica = group.replica.admin
-    replica.config_set("masterauth", "wrong")
-    replica.client_kill_filter(_type="master")
+    cut_off(group.replica)
     time.sleep(2)
     killed(group)
     eventually(lambda: replica.config_set("masterauth", ""))
@@ -96,20 +96,22 @@ def measure(holds: list[Interval], start: float, end: float) -> tuple[int, float
     return overlaps, unheld
 
 
-@contextlib.contextmanager
-def contending(name: str, group: SentinelGroup) -> Iterator[list[Interval]]:
-    """Run the processes of one contender. On exit, the list has the intervals in which they held the lock."""
-    python = REDLOCK_PY if name == "redlock-py" else sys.executable
+def contending(name: str, group: SentinelGroup) -> contextlib.AbstractContextManager[list[Interval]]:
+    """Run the processes of one contender."""
+    python = str(REDLOCK_PY) if name == "redlock-py" else sys.executable
     arguments = [str(TTL), group.url, *(str(port) for _, port in group.places)]
+    return logging_holds([[python, "-c", WORKER, name, age, *arguments] for age in ("old", "new")])
+
+
+@contextlib.contextmanager
+def logging_holds(commands: list[list[str]]) -> Iterator[list[Interval]]:
+    """Run processes that compete for one lock. On exit, the list has the intervals in which they held it."""
     holds: list[Interval] = []
     with tempfile.TemporaryFile("a+") as log:
-        workers = [
-            subprocess.Popen([python, "-c", WORKER, name, age, *arguments], stdout=log, start_new_session=True)
-            for age in ("old", "new")
-        ]
+        workers = [subprocess.Popen(command, stdout=log, start_new_session=True) for command in commands]
         try:
             yield holds
-            assert all(worker.poll() is None for worker in workers), f"a process of {name} has failed"
+            assert all(worker.poll() is None for worker in workers), f"a process has failed: {commands[0][3:]}"
         finally:
             for worker in workers:
                 if worker.returncode is None:
