@@ -48,8 +48,7 @@ hooks: [docs/scripts/hooks.py]
 
 nav:
   - Getting started:
-      - Installation: index.md
-      - Tutorial: tutorial.md
+      - Installation and tutorial: index.md
       - Migrating from redlock-py: migrating.md
       - Migrating from redis-py's Lock: from-redis-py.md
   - Guides:
