@@ -1,13 +1,31 @@
-"""MkDocs hooks (`on_...`) and griffe extensions that adjust how docstrings are rendered in the API reference."""
+"""MkDocs hooks (`on_...`) and griffe extensions that publish the examples and adjust how docstrings are rendered."""
 
 from __future__ import annotations
 
 import re
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 import griffe
+from mkdocs.structure.files import File, Files, InclusionLevel
+
+if TYPE_CHECKING:
+    from mkdocs.config.defaults import MkDocsConfig
 
 _ROLE = re.compile(r":(?:attr|class|data|exc|func|meth|mod):<code>~?(?:redlock\.)?(?:_\w+\.)*")
 _TWIN = re.compile(r"Async version of :meth:`([\w.]+)`\.\s*(.*)", re.DOTALL)
+
+
+def on_files(files: Files, config: MkDocsConfig) -> None:
+    """Publish the examples, with a suffix that makes browsers show them instead of downloading them."""
+    for path in (Path(__file__).parents[2] / "examples").glob("*.py"):
+        name = f"examples/{path.name}.txt"
+        files.append(File.generated(config, name, abs_src_path=str(path), inclusion=InclusionLevel.INCLUDED))
+
+
+def on_page_markdown(markdown: str, **_: object) -> str:
+    """Point links to the checkout's examples at the published copies."""
+    return re.sub(r"\.\./(examples/\w+\.py)\)", r"\1.txt)", markdown)
 
 
 def on_page_content(html: str, **_: object) -> str:

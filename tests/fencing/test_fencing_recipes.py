@@ -1,15 +1,17 @@
-"""Run the recipes in docs/fencing.md unchanged. Each must reject a stale write from a previous holder."""
+"""Run the recipes in docs/fencing.md and its examples unchanged. Each must reject a previous holder's stale write."""
 
 from __future__ import annotations
 
 import contextlib
 import re
+import runpy
 import threading
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from support.locks import manager
 from support.tools import require_modules
 
 with contextlib.suppress(ModuleNotFoundError):  # reported by the fixtures
@@ -20,7 +22,8 @@ with contextlib.suppress(ModuleNotFoundError):
 
 pytestmark = pytest.mark.check
 
-DOCUMENT = (Path(__file__).parents[2] / "docs" / "fencing.md").read_text()
+ROOT = Path(__file__).parents[2]
+DOCUMENT = (ROOT / "docs" / "fencing.md").read_text()
 EARLIER, LATER = 1_789_000_000_000_001, 1_789_000_000_000_002
 
 
@@ -29,6 +32,8 @@ def blocks(language: str) -> list[str]:
 
 
 RECIPES: dict[str, Any] = {}
+for _name in ("fencing_s3.py", "fencing_redis.py"):
+    RECIPES |= runpy.run_path(str(ROOT / "examples" / _name))
 for _block in blocks("python"):
     if "def " in _block:
         exec(compile(_block, "docs/fencing.md", "exec"), RECIPES)
@@ -44,6 +49,13 @@ def check(write, read):
     assert read() == "taken over"
     write("still the holder", LATER)
     assert read() == "still the holder"
+
+
+def test_sqlite_example_rejects_stale_write(masters, monkeypatch):
+    monkeypatch.setenv("REDIS_URL", masters(1)[0].url)
+    example = runpy.run_path(str(ROOT / "examples" / "fencing.py"))
+    with example["dlm"], contextlib.closing(example["database"]) as database:
+        assert database.execute("SELECT body FROM report").fetchall() == [("the second write",)]
 
 
 # -- PostgreSQL --------------------------------------------------------------------------------------------------------
@@ -183,6 +195,18 @@ def test_redis_rejects_stale_write(masters):
         lambda: server.get("document:{report}").decode(),
     )
     assert server.get("document:{report}:fence") == b"%d" % LATER
+
+
+def test_redis_rejects_token_of_earlier_lease(masters):
+    (server,) = masters(1)
+    mutex = manager([server]).mutex("report", fencing=True)
+    with mutex as first:
+        stale = first.token
+    with mutex as second:
+        RECIPES["write_to_redis"](server.admin, "report", "new", second.token)
+    with pytest.raises(LookupError):
+        RECIPES["write_to_redis"](server.admin, "report", "old", stale)
+    assert server.get("document:{report}") == b"new"
 
 
 @pytest.mark.all_server_kinds

@@ -76,11 +76,21 @@ def test_blocks_share_state_and_use_named_servers(masters, tmp_path):
 
 
 @pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda path: path.name)
-def test_recipe_shows_copy_of_example(example):
+def test_recipe_shows_or_links_to_example(example):
     """An include directive would show no code in a checkout or on GitHub."""
     pattern = rf'^```python title="examples/{re.escape(example.name)}"\n(.*?)^```$'
     pages = "".join(page.read_text() for page in PAGES.values())
-    assert re.findall(pattern, pages, re.MULTILINE | re.DOTALL) == [example.read_text()]
+    copies = re.findall(pattern, pages, re.MULTILINE | re.DOTALL)
+    is_linked = f"](../examples/{example.name})" in pages
+    assert copies == [example.read_text()] or (is_linked and not copies)
+
+
+def test_tutorial_prints_what_it_says(masters, monkeypatch, capsys):
+    monkeypatch.setenv("REDIS_URL", masters(1)[0].url)
+    exec("\n".join(block.code for block in BLOCKS["index.md"] if block.language == "python"), {})
+    _, contended, lost = capsys.readouterr().out.splitlines()
+    assert re.fullmatch(r"lock 'invoices' is held by \S+:\d+, which acquired it .* ago", contended)
+    assert f"prints `{lost}`" in PAGES["index.md"].read_text()
 
 
 def test_readme_has_no_hidden_code():
@@ -91,6 +101,12 @@ def test_readme_has_no_hidden_code():
 def test_readme_starts_with_demo_and_tests():
     first_section = PAGES["README.md"].read_text().split("\n## ")[1]
     assert re.findall(r"^make \w+", first_section, re.MULTILINE) == ["make demo", "make test"]
+
+
+def test_readme_has_all_commands_on_first_screen():
+    screen = "\n".join(PAGES["README.md"].read_text().splitlines()[:25])
+    commands = re.findall(r"^(?:make \w+|pip install)", screen, re.MULTILINE)
+    assert commands == ["make demo", "make test", "pip install"]
 
 
 def links(page):
