@@ -301,7 +301,7 @@ def test_documented_permissions_suffice_for_locks(masters, kind, logged, permiss
     log = denied(server)
     assert set(log) == expected_denials(kind, permissions)
     if timed:  # a slow release opens a second connection
-        assert set(log.values()) == {1}
+        assert log == {command: 2 if command == "info" else 1 for command in log}  # one INFO for each section
 
 
 def expected_denials(kind, permissions):
@@ -441,7 +441,7 @@ def test_sent_commands_are_documented(masters, kind, timed):
     by_script = ["EVAL"], ["EVALSHA"]  # the first release on a connection sends the script
     release = (["DELIFEQ"], ["DELIFEQ"]) if kind is ServerKind.VALKEY91 else by_script
     if timed:  # a slow release opens a second connection
-        assert names == ["HELLO", "HELLO", "EVAL", "EVALSHA", "INFO", "SET", *release[0], "SET", *release[1]]
+        assert names == ["HELLO", "HELLO", "EVAL", "EVALSHA", "INFO", "INFO", "SET", *release[0], "SET", *release[1]]
 
     def lease_workload():
         lease = take(dlm, "lock:a", ttl=TTL_SECONDS, renew=False)
