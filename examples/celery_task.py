@@ -1,9 +1,4 @@
-"""Charge an order from a Celery task, ignoring duplicate deliveries.
-
-Install `celery[redis]`, start `celery --app celery_task worker`, then run this command twice:
-
-celery --app celery_task call celery_task.charge_order --args '[7]'
-"""
+"""Install `celery[redis]`, and run `celery --app celery_task worker`."""
 
 import os
 
