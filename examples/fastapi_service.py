@@ -1,9 +1,4 @@
-"""Reject concurrent requests for the same order.
-
-Install `fastapi` and `uvicorn`, start `uvicorn fastapi_service:app`, then run this command twice in parallel:
-
-curl -X POST localhost:8000/orders/7/send
-"""
+"""Install `fastapi` and `uvicorn`, and run `uvicorn fastapi_service:app`."""
 
 import asyncio
 import os
