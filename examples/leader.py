@@ -1,7 +1,4 @@
-"""Elect one leader among several processes.
-
-Run `python leader.py` in several terminals, then kill the leader to see a failover.
-"""
+"""Run `python leader.py` in several terminals, then kill the leader."""
 
 import os
 import signal
