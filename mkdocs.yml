@@ -66,7 +66,6 @@ nav:
       - Production checklist: production.md
       - Failover and restarts: failover.md
       - Logging, metrics and tracing: monitoring.md
-      - Debugging a stuck lock: stuck.md
       - Troubleshooting: troubleshooting.md
   - Reference:
       - API:
