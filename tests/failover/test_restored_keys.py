@@ -92,6 +92,18 @@ def test_another_holders_key_is_not_overwritten(server, make_proxy):
 
 
 @pytest.mark.slow
+def test_other_names_are_released_if_one_is_taken(server):
+    with pytest.raises(LockLost, match=RESTART), Redlock([server.url]).mutex(["a", "b"], ttl=LONG_TTL) as lease:
+        server.restart()
+        wait_until(lambda: server.get("b") == lease.key)
+        server.admin.set("b", "another")
+        server.admin.save()
+        server.restart()
+        wait_until(lambda: server.keys() == {b"b"})
+    assert server.get("b") == b"another"
+
+
+@pytest.mark.slow
 def test_key_is_restored_again_after_second_restart(server):
     with pytest.raises(LockLost, match=RESTART), Redlock([server.url]).mutex("r", ttl=LONG_TTL) as lease:
         restart_until_restored(server, lease)
