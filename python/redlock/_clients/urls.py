@@ -1,6 +1,7 @@
 """Splits and checks server URLs as text. No message quotes a URL, because any part of it may belong to a password."""
 
 import re
+from urllib.parse import unquote
 
 CANNOT_PARSE = (
     "cannot parse the credentials, host or port; percent-encode special characters in credentials "
@@ -48,7 +49,7 @@ def find_parse_error(url: str) -> str | None:
 def has_invalid_database(url: str) -> bool:
     """Return whether the path is not a number. redis-py would ignore it, or read ``/1/2`` as 12."""
     match = _PATH.match(url)
-    return bool(match and not re.fullmatch(r"/*\d*[/\s]*", match["path"]))
+    return bool(match and not re.fullmatch(r"/*\d*[/\s]*", unquote(match["path"])))
 
 
 def find_url_error(url: str) -> str | None:

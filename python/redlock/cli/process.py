@@ -204,7 +204,7 @@ class Child:
         is_stopped: set when the child is suspended, and cleared by :meth:`resume`. This process must then suspend
             itself too, by calling :meth:`suspend_parent` before :meth:`resume`.
         exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
-        is_terminating: set when the group was told to terminate, or a signal killed the child.
+        is_terminating: set when the group was told to terminate, or a signal killed the child or made it fail.
 
     Args:
         argv: the program and its arguments.
@@ -220,6 +220,7 @@ class Child:
         self.is_stopped: bool = False
         self.exit_code: int | None = None
         self.is_terminating: bool = False
+        self._was_interrupted = False  # set once a signal was forwarded that the child may trap and survive
         # On Linux, adopt the child's orphans. If init did not reap them, the group would never be empty.
         with contextlib.suppress(ImportError, OSError, AttributeError):
             import ctypes  # noqa: PLC0415 - only `redlock run` needs it
@@ -265,6 +266,7 @@ class Child:
             terminate(self.group, inf)  # a second Ctrl-C: a script's background processes ignore SIGINT
         elif number != signal.SIGCHLD:
             self.is_terminating |= number == signal.SIGTERM
+            self._was_interrupted |= number in {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT}
             self.send_signal(number)
 
     def reap(self) -> None:
@@ -278,7 +280,7 @@ class Child:
                     self._handle_stop(os.WSTOPSIG(status))  # the child's survivors may need the terminal too
                 elif pid == self.group:
                     self.exit_code = os.waitstatus_to_exitcode(status)
-                    self.is_terminating |= self.exit_code < 0
+                    self.is_terminating |= self.exit_code < 0 or (self._was_interrupted and self.exit_code > 0)
                     self._terminal.reclaim(self.group)
 
     def _handle_stop(self, number: int) -> None:
