@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -153,19 +152,13 @@ def test_unsteady_server_causes_no_storm(server, make_proxy, caplog, fault):
 def test_surplus_idle_connections_are_closed_while_lease_is_held(server):
     dlm = Redlock([server.url])
     with dlm.mutex("r", ttl=LONG_TTL), ThreadPoolExecutor(6) as threads:
-        all_started = threading.Barrier(6)
-
-        def open_connection(number):
-            all_started.wait()
-            server.client().client_pause(200)  # so that the calls overlap
-            dlm.unlock(dlm.lock(f"r{number}", TTL))
-
-        list(threads.map(open_connection, range(6)))
+        server.admin.client_pause(200)  # so that the calls overlap
+        list(threads.map(lambda number: dlm.unlock(dlm.lock(f"r{number}", TTL)), range(6)))
 
         def count_connections():
             dlm.unlock(dlm.lock("trim", TTL))
             time.sleep(0.1)
-            return sum("pause" not in client["cmd"] for client in server.connections())
+            return len(server.connections())
 
         assert count_connections() > 2
         wait_until(lambda: count_connections() <= 2, 30)
