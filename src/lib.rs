@@ -31,5 +31,6 @@ mod python;
 pub mod quorum;
 pub mod runtime;
 mod sync;
+mod text;
 pub mod timing;
 pub mod wire;

@@ -33,7 +33,7 @@ pub const RELEASED: &[u8] = released!().as_bytes();
 
 /// Matches a value from [`with_holder`], and captures its fields. The syntax is that of Python's `re`, for bytes.
 pub const LEASE_PATTERN: &str = concat!(
-    r"(?:(?P<owner>[^\x00-\x1f]{1,256}?):)??",
+    r"(?:(?P<owner>[^\x00-\x1f]{1,256}):)?", // greedy, because an owner may look like a lock value
     r"redlock/(?P<host>[\w.-]*)/(?P<pid>\d{1,10})/(?P<since_ms>\d{1,13})/[\w.:@+=/-]{1,256}",
 );
 

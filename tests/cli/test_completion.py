@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import pty
 import select
+import shlex
 import subprocess
 import sys
 
@@ -22,6 +23,9 @@ LINES = {
     "redlock completion f": "redlock completion fish ",
     "redlock --urls-file _redl": "redlock --urls-file _redlock",
     "redlock run r --wait 1h -- whoa": "redlock run r --wait 1h -- whoami ",
+    "redlock --urls-file my-": r"redlock --urls-file my-\ \$\(file\) ",
+    "redlock run r -- cat my-": r"redlock run r -- cat my-\ \$\(file\) ",
+    r"redlock run r -- cat my-\ ": r"redlock run r -- cat my-\ \$\(file\) ",
 }
 
 
@@ -36,6 +40,7 @@ def script(request, tmp_path, run):
     assert (code, err) == (0, "")
     path = tmp_path / "_redlock"
     path.write_text(out)
+    (tmp_path / "my- $(file)").touch()
     return path
 
 
@@ -84,7 +89,7 @@ def test_fish_completes(script):
         words = ["fish", "--no-config", "-c", f"source {script}; complete -C '{line}'"]
         done = subprocess.run(words, cwd=script.parent, capture_output=True, text=True, check=True)
         found = [each.split("\t")[0] for each in done.stdout.splitlines()]
-        assert completed.split()[-1] in found
+        assert shlex.split(completed)[-1] in found
         assert done.stderr == ""
 
 

@@ -12,6 +12,7 @@ pytestmark = pytest.mark.one_python
 
 UNIQUE = b"q7ZkP0aLx3VbN8sTe1RwYc"
 LEASE = b"redlock/web-1.a_b/7/1500/" + UNIQUE
+FORGED = b"redlock/db-1/4242/1700000000000/x"  # an owner that looks like a lock value
 PROCESS = ("web-1.a_b", 7, datetime.fromtimestamp(1.5, timezone.utc))
 UNKNOWN = (None, None, None, None)
 
@@ -21,6 +22,8 @@ STORED = {
     LEASE + b":released": ("min_hold", None, *PROCESS),
     "a:b é:".encode() + LEASE: ("held", "a:b é", *PROCESS),
     b"redlock/ :" + LEASE: ("held", "redlock/ ", *PROCESS),
+    b"ops:" + FORGED + b":" + LEASE: ("held", f"ops:{FORGED.decode()}", *PROCESS),
+    FORGED + b":" + LEASE + b":released": ("min_hold", FORGED.decode(), *PROCESS),
     b"o" * 256 + b":" + LEASE + b":released": ("min_hold", "o" * 256, *PROCESS),
     b"o" * 257 + b":" + LEASE: ("foreign", *UNKNOWN),
     b"\n:" + LEASE: ("foreign", *UNKNOWN),

@@ -8,7 +8,7 @@ from uuid import UUID
 
 from redlock._core.checks import parameters_of
 from redlock._core.types import Per, as_text
-from redlock._redlock import encode, lock_name
+from redlock._redlock import encode, lock_name, printable, short_repr
 
 L = TypeVar("L")
 
@@ -41,18 +41,18 @@ class BaseDecorator(Generic[L]):
         if per and (isinstance(name, list) or getattr(self._lock, "_is_reentrant", False)):
             raise TypeError(
                 f"per= creates a single-name lock for each call, so it cannot be combined with a list of names "
-                f"or reentrant=True ({name!r:.80})"
+                f"or reentrant=True ({short_repr(name)})"
             )
 
     def _reject_direct_use(self, *_: object, **__: object) -> NoReturn:
         """Raise ``TypeError``, because the caller is using this decorator as if it were a lock."""
         name = f"{as_text(self._name)}:<value>" if self._per else self._name
         if self._skips:
-            what = f"skip_if_locked({self._name!r:.80})"
-            advice = f"use mutex({name!r:.80}, timeout=0) with the same options, and catch LockContended"
+            what = f"skip_if_locked({short_repr(self._name)})"
+            advice = f"use mutex({name!r}, timeout=0) with the same options, and catch LockContended"
         else:
-            what = f"lock {self._name!r:.80} with per="
-            advice = f"omit per= and pass the full name, {name!r:.80}"
+            what = f"lock {short_repr(self._name)} with per="
+            advice = f"omit per= and pass the full name, {name!r}"
         raise TypeError(f"{what} can only be used as a decorator; for a with statement, {advice}")
 
     if not TYPE_CHECKING:  # hidden so that type checkers reject these calls too
@@ -73,7 +73,7 @@ class BaseDecorator(Generic[L]):
             for field in _FIELD.finditer(text):
                 if field["variable"] in parameters:
                     raise ValueError(
-                        f"lock name {name!r:.80} is not a template, so all calls would share one lock; "
+                        f"lock name {short_repr(name)} is not a template, so all calls would share one lock; "
                         f"pass these arguments instead: ({_suggest_arguments(text, field, parameters)})"
                     )
 
@@ -97,7 +97,7 @@ class BaseDecorator(Generic[L]):
 
 def _suggest_arguments(template: str, field: re.Match[str], parameters: Mapping[str, Parameter]) -> str:
     """Return the source code to use instead of a template: ``"order", per=lambda id: id`` for ``order:{id}``."""
-    stem = template[: field.start()].rstrip(":")
+    stem = printable(template[: field.start()].rstrip(":"), special='\\"')
     suffix = template[field.start() :]
     variable = field["variable"]
 

@@ -4,6 +4,7 @@ from typing import Generic, TypeVar
 
 from redlock._core.lease import BaseLease
 from redlock._core.types import Reason
+from redlock._redlock import short_repr
 
 Wait = TypeVar("Wait")
 
@@ -16,7 +17,7 @@ class BaseLoss(Generic[Wait]):
         self._wait_for_end = wait_for_end
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {self._lease.name!r:.80}: {self.reason or 'not lost'}>"
+        return f"<{type(self).__name__} of {short_repr(self._lease.name)}: {self.reason or 'not lost'}>"
 
     @property
     def reason(self) -> Reason | None:

@@ -10,8 +10,8 @@ from typing import Any
 
 from redlock._core.route import BaseRoute
 from redlock._core.state import UNLOCK_ERROR
-from redlock._core.types import Milliseconds, SupportsUnlock
-from redlock._redlock import Operation
+from redlock._core.types import Milliseconds, SupportsUnlock, as_text
+from redlock._redlock import Operation, printable
 
 logger = logging.getLogger("redlock")
 
@@ -38,7 +38,7 @@ def unlock(route: BaseRoute, lock: SupportsUnlock) -> Operation | None:
         return release(route, lock.resource, lock.key)
     except TypeError as error:
         servers = ", ".join(route.server_set.names)
-        logger.error(UNLOCK_ERROR, lock.resource, servers, error)  # noqa: TRY400 - the message says it all
+        logger.error(UNLOCK_ERROR, printable(as_text(lock.resource)), servers, error)  # noqa: TRY400 - no traceback
         return None
 
 

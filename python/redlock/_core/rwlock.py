@@ -6,7 +6,7 @@ from typing import Any, Generic, NoReturn, TypeVar
 from redlock._core.primitive import BasePrimitive, L
 from redlock._core.route import BaseRoute, Manager
 from redlock._core.types import Unpicklable
-from redlock._redlock import Options
+from redlock._redlock import Options, short_repr
 
 R = TypeVar("R")
 W = TypeVar("W")
@@ -18,7 +18,7 @@ class BaseReader(BasePrimitive[L]):
     _role = "reader"
 
     def __repr__(self) -> str:
-        return f"<redlock read lock {self.name!r:.80}>"
+        return f"<redlock read lock {short_repr(self.name)}>"
 
 
 class BaseWriter(BasePrimitive[L]):
@@ -41,14 +41,14 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
 
     def __init__(self, manager: Manager[BaseRoute], name: Any, options: Options) -> None:
         if isinstance(name, list):
-            raise TypeError(f"a read-write lock takes one name, not a list: {name!r:.80}")
+            raise TypeError(f"a read-write lock takes one name, not a list: {short_repr(name)}")
         self.name = name
         self._options = options
         self._write: W = self._writer_class(manager, name, options)
         self._read: R = self._reader_class(manager, name, permits=1, options=options)
 
     def __repr__(self) -> str:
-        return f"<redlock.{type(self).__name__} object {self.name!r:.80}>"
+        return f"<redlock.{type(self).__name__} object {short_repr(self.name)}>"
 
     def __bool__(self) -> NoReturn:
         raise TypeError(
@@ -65,7 +65,7 @@ class BaseRWLock(Unpicklable, Generic[R, W]):
         """
         if self._options.fencing or self._options.has_min_hold:
             option = "fencing" if self._options.fencing else "min_hold"
-            advice = f"for reads, use rwlock({self.name!r:.80}) without that option"
+            advice = f"for reads, use rwlock({self.name!r}) without that option"
             raise ValueError(f"{option} is only for writers, because readers share the lock; {advice}")
         return self._read
 

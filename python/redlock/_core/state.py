@@ -12,8 +12,8 @@ from typing import Any
 
 from redlock._clients.servers import ServerSet
 from redlock._core.checks import NO_GUARDS, Guards
-from redlock._core.types import Encodable, Item, as_text
-from redlock._redlock import Counters, Operation, Outcome, is_unchanged
+from redlock._core.types import Encodable, Item
+from redlock._redlock import Counters, Operation, Outcome, is_unchanged, printable, short_repr
 
 logger = logging.getLogger("redlock")
 
@@ -105,4 +105,5 @@ class ManagerState:
         """Log that a release failed on ``server``, unless the previous release failed there too."""
         if server not in self.failing:
             self.failing |= {server}
-            logger.error(UNLOCK_ERROR, ", ".join(map(as_text, resources)), name, error, exc_info=trace)
+            shown = ", ".join(printable(each) if isinstance(each, str) else short_repr(each) for each in resources)
+            logger.error(UNLOCK_ERROR, shown, name, printable(error, special=""), exc_info=trace)

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime, timezone
 from typing import Any, Literal, NamedTuple
 
-from redlock._core.types import digest, printable
-from redlock._redlock import LEASE_PATTERN, PLAIN_PATTERN, RELEASED_SUFFIX, SHARED_MARKER, Outcome
+from redlock._core.types import digest
+from redlock._redlock import LEASE_PATTERN, PLAIN_PATTERN, RELEASED_SUFFIX, SHARED_MARKER, Outcome, printable
 
 _LEASE_VALUE = re.compile(LEASE_PATTERN)
 _PLAIN_VALUE = re.compile(PLAIN_PATTERN)

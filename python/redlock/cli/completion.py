@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 # Shell code that completes everything after `--` as another program's command line.
 PREAMBLES = {
-    "bash": '_redlock_command() { compgen -c -f -- "$1"; }',
+    "bash": '_redlock_files() { compgen -c -f -- "$1"; }',  # shtab quotes the matches only if the name has "_file"
     "zsh": """\
 if [[ -n $CURRENT ]] && (( ${words[(i)--]} < CURRENT )); then
   (( CURRENT -= ${words[(i)--]} ))
@@ -58,6 +58,6 @@ def _set_completer(action: Any, file_completer: object) -> None:
     if action.dest == "urls_file":
         action.complete = file_completer
     elif action.dest == "command":
-        action.complete = {"bash": "_redlock_command", "zsh": "_nothing", "fish": "(_redlock_command)"}
+        action.complete = {"bash": "_redlock_files", "zsh": "_nothing", "fish": "(_redlock_command)"}
     elif not action.option_strings and not action.choices:
         action.complete = {"zsh": "_nothing"}  # otherwise zsh lists the options without completing any

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redlock._core.types import printable
+from redlock._redlock import printable
 from redlock.cli.checks import CHECKS, run_checks
 from redlock.cli.durations import format_duration, percentile
 from redlock.cli.facts import collect_facts
@@ -64,7 +64,7 @@ def _server_as_json(server: Facts) -> dict[str, Any]:
 def _format_report(servers: Sequence[Facts], findings: Sequence[Finding]) -> str:
     color = use_color()
     headings = ("SERVER", "SOFTWARE", "ROLE", "AOF", "MEMORY FULL", ">CLOCK", ">P50", ">P99")
-    lines = [format_table(headings, map(_server_row, servers), color=color), ""]
+    lines = [format_table(headings, [[*map(printable, _server_row(each))] for each in servers], color=color), ""]
 
     # Print a finding once, even if it applies to several servers.
     affected_servers: dict[Finding, list[str]] = {}
@@ -82,13 +82,13 @@ def _format_finding(finding: Finding, server_names: Sequence[str], *, color: boo
     """Return the lines for one finding. ``server_names`` is empty if the finding applies to the whole deployment."""
     level = colorize("●" if color else finding.level, _COLORS[finding.level], on=color)
     check = colorize(finding.check, "bold", on=color)
-    text = printable(finding.message)
+    text = finding.message
     if len(server_names) > 1:
         text = f"each of {', '.join(server_names)} {text}"
     elif server_names:
         text = f"{server_names[0]} {text}"
 
-    lines = [f"{level} {check}: {text}"]
+    lines = [f"{level} {check}: {printable(text, special='')}"]
     if finding.impact:
         lines.append(f"    why: {finding.impact}")
     if finding.remedy:

@@ -37,6 +37,7 @@ ErrorCode = Literal[
 CONTENDED = "the lock is already held"
 NO_MAJORITY = "cannot use a majority of the Redis servers"
 
+_MAX_WIDTH = 200  # of a column. A longer cell shifts the rest of its row, instead of widening every row
 _COLORS = {"green": 32, "yellow": 33, "red": 31, "cyan": 36, "dim": 2, "bold": 1}
 
 
@@ -140,7 +141,7 @@ def format_table(headings: Sequence[str], rows: Iterable[Sequence[str]], *, colo
     """Format a text table. A heading that starts with ``>`` marks a right-aligned column."""
     names = [heading.lstrip(">") for heading in headings]
     body = [list(row) for row in rows]
-    widths = [max(map(len, column)) for column in zip(names, *body, strict=True)]
+    widths = [max(len(cell) for cell in column if len(cell) <= _MAX_WIDTH) for column in zip(names, *body, strict=True)]
 
     def format_row(cells: Sequence[str]) -> str:
         aligned = (

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._core.types import digest
-from redlock._redlock import now
+from redlock._redlock import now, printable
 from redlock.cli import servers
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, shell_exit_code
 from redlock.cli.process import POLL_INTERVAL, Child, Signals, Terminal, running_watchdog, terminate
@@ -102,7 +102,7 @@ def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, on_lost
         if options.wait == 0:
             raise
         if isinstance(error, LockContended):
-            out.info(f"{options.name}: {_describe_conflict(manager, options)}; waiting")
+            out.info(f"{printable(options.name)}: {_describe_conflict(manager, options)}; waiting")
 
     remaining = None if options.wait is None else max(0.0, start + options.wait - now())
     return _acquire_within(remaining, manager, options, on_lost)
@@ -182,7 +182,7 @@ def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namesp
     if isinstance(error, LockContended):
         is_printed = not (out.quiet or out.json)
         conflict = _describe_conflict(manager, options, show_holder=is_printed)
-        out.info(f"{options.name}: {conflict}")
+        out.info(f"{printable(options.name)}: {conflict}")
         out.failure("contended", conflict, error.servers, name=options.name)
         return int(options.conflict_exit_code)
     if not isinstance(error, FencingUnavailable):
@@ -196,7 +196,7 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
     try:
         child = Child(options.command, _child_environment(lease, options), Terminal())
     except OSError as error:
-        out.error("cannot-run", f"{options.command[0]}: {error.strerror}", name=options.name)
+        out.error("cannot-run", f"{printable(options.command[0])}: {error.strerror}", name=options.name)
         raise SystemExit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE) from None
     try:
         return _supervise(out, child, lease, options, signals, watchdog)
@@ -232,7 +232,8 @@ def _supervise(
         if child.is_stopped:  # resume the child only after checking the lease
             child.resume()
         if now() >= announce_at and kill_at == inf:
-            out.info(f"{options.name}: the command has exited; holding the lock until its other processes have too")
+            name = printable(options.name)
+            out.info(f"{name}: the command has exited; holding the lock until its other processes have too")
             announce_at = inf
 
         timeout = _time_until_next_check(lease.remaining - notice, stop_at, kill_at)
@@ -266,6 +267,7 @@ def _time_until_next_check(remaining: float, stop_at: float, kill_at: float) -> 
 
 def _warn_if_unkillable(out: Output, child: Child, name: str) -> None:
     if child.belongs_to_another_user():
+        name = printable(name)
         advice = "use `sudo --preserve-env=REDLOCK_PREFIX redlock run --urls-file FILE`"
         out.warn(f"{name}: another user's processes are still running without the lock; {advice}", label="error")
 
@@ -287,7 +289,7 @@ def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_e
     name = options.name
     reason = lease.lost.reason or "unavailable"
     cause = "in a restart or failover" if lease._state.was_lost_in_restart else f"({reason})"
-    loss = f"{name}: the lock was lost {cause}"
+    loss = f"{printable(name)}: the lock was lost {cause}"
     if child_exit is None:
         out.error("lost", f"{loss}; the command was not started", name=name, reason=reason)
         return LOST
@@ -296,7 +298,7 @@ def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_e
         out.error("lost", f"{loss}; the command exited with code {code}", name=name, reason=reason, exit_code=code)
         return LOST
     if child_exit.cause == "max-hold":
-        message = f"{name}: --max-hold elapsed, so the command was terminated; it exited with code {code}"
+        message = f"{printable(name)}: --max-hold elapsed, so the command was terminated; it exited with code {code}"
         out.error("max-hold", message, name=name, exit_code=code)
         return LOST
     out.result({"name": name, "exit_code": code})

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 import time
 
 from redlock import QuorumUnavailable
-from redlock._core.types import printable
+from redlock._redlock import printable
 from redlock.cli import servers
 from redlock.cli.durations import format_duration
 from redlock.cli.output import FAILURE, SUCCESS, Output, format_table, use_color
@@ -141,7 +142,7 @@ def _rows(lock: LockStatus, server_count: int) -> Iterator[tuple[str, ...]]:
             f"{holder.servers}/{server_count}",
         )
 
-    name = printable(_decode_name(lock))
+    name = re.sub("^ | $", r"\\x20", printable(_decode_name(lock)))  # padding would hide these spaces
     waiting = _format_count(lock.waiting, "process", "processes") if lock.waiting else ""
     if has_permits_or_readers(lock):
         kind = "reader" if lock.holders[0].state == "shared" else "holder"
