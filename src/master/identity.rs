@@ -38,7 +38,7 @@ const GUARD_WITHOUT_INFO: &str = "restart_guard requires INFO; allow +info +pttl
 
 /// Queries and records the server's identity. Returns `None` for a cluster node, and for a server that hides it.
 ///
-/// Without the restart guard, a hidden identity is queried only once, because a user without permission for `INFO`
+/// Without the restart guard, a hidden identity is not queried again, because a user without permission for `INFO`
 /// would fill the ACL log, and a proxy may close the connection. With the guard, a hidden identity is an error.
 pub(super) async fn identify(
     connection: &Connection,
@@ -57,10 +57,7 @@ pub(super) async fn identify(
     shared.record_identity(server.as_ref(), handle.now());
 
     let server = server.filter(|_| !info.as_ref().is_ok_and(is_cluster));
-    let is_hidden = match info {
-        Ok(_) | Err(Error::Denied(_)) => server.is_none(),
-        Err(error) => error == Error::Closed && !restarts.are_visible(),
-    };
+    let is_hidden = server.is_none() && matches!(info, Ok(_) | Err(Error::Denied(_)));
     restarts.is_identity_hidden.fetch_or(is_hidden, Ordering::Relaxed);
     Ok(server)
 }

@@ -50,7 +50,7 @@ pub struct Restarts {
     is_identified: AtomicBool,
     /// Under one mutex, so that no session finds a new server already known, but not yet quarantined.
     history: Mutex<MasterHistory>,
-    /// Set when `INFO` shows no identity, so that later connections don't send it. Never cleared.
+    /// Set when `INFO` shows no identity, or makes a proxy close the connection. Later connections don't send it.
     pub(super) is_identity_hidden: AtomicBool,
     incarnations: Mutex<Incarnations>,
 }
