@@ -640,9 +640,11 @@ mod tests {
     #[test]
     fn wait_is_capped() {
         let mut thread = DriverThread::new(&Arc::default()).unwrap();
-        let (lease, _events) = lease(1_000_000_000, || ());
-        thread.start_job(Job { pool: pool(), kind: JobKind::Renew(Renewal::new(lease)) });
-        thread.turn_sessions();
+        let pool = pool();
+        let mut driven = DriverSession::borrowed(Arc::clone(&pool), pool.new_session());
+        driven.session.spawn(|masters| async move { masters.handle().sleep(2 * MAX_DRIVER_WAIT).await });
+        driven.session.turn();
+        thread.sessions.push(driven);
         let now = BootClock.now();
         assert_eq!(thread.next_wait(now).deadline, now.after(MAX_DRIVER_WAIT));
     }
