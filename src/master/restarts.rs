@@ -309,6 +309,64 @@ mod tests {
         assert!(!starts_grace_period(&promoted, 1061));
     }
 
+    fn promoted(run_id: &str, promotion_id: &str) -> ServerIdentity {
+        let promotion = Some(Promotion { id: promotion_id.into(), age: Duration::ZERO });
+        ServerIdentity { promotion, ..server(run_id, 9000) }
+    }
+
+    /// Returns what a process knows after it connected to a long-running server "a" at 1000 s.
+    fn connected() -> Incarnations {
+        let mut incarnations = Incarnations::default();
+        assert_eq!(connect(&mut incarnations, &server("a", 500), 1000), (0, false));
+        incarnations
+    }
+
+    /// Records a handshake. Returns the incarnation, and whether a grace period starts.
+    fn connect(incarnations: &mut Incarnations, server: &ServerIdentity, seconds: u64) -> (u32, bool) {
+        incarnations.record(server, at(seconds));
+        (incarnations.current, incarnations.grace_ends_at == Some(at(seconds).after(GRACE_PERIOD)))
+    }
+
+    #[test]
+    fn first_contact_needs_grace_period_only_after_outage() {
+        let after_outage = |seconds| Incarnations { failed_at: Some(at(seconds)), ..Incarnations::default() };
+        for new in [server("a", 0), promoted("a", "1")] {
+            assert_eq!(connect(&mut Incarnations::default(), &new, 1000), (0, false));
+            assert_eq!(connect(&mut after_outage(999), &new, 1000), (0, true));
+            assert_eq!(connect(&mut after_outage(900), &new, 1000), (0, false));
+        }
+        assert_eq!(connect(&mut after_outage(999), &server("a", 500), 1000), (0, false), "only the network was down");
+    }
+
+    #[test]
+    fn dropped_connection_is_no_restart() {
+        let mut incarnations = Incarnations { failed_at: Some(at(1001)), ..connected() };
+        assert_eq!(connect(&mut incarnations, &server("a", 502), 1002), (0, false));
+    }
+
+    #[test]
+    fn slow_load_does_not_use_up_grace_period() {
+        let mut incarnations = Incarnations { failed_at: Some(at(1099)), ..connected() };
+        assert_eq!(connect(&mut incarnations, &server("b", 90), 1100), (1, true));
+    }
+
+    #[test]
+    fn servers_behind_proxy_need_no_grace_period() {
+        let mut incarnations = connected();
+        assert_eq!(connect(&mut incarnations, &server("b", 30), 1001), (1, false));
+        assert_eq!(connect(&mut incarnations, &server("a", 502), 1002), (1, false));
+        assert_eq!(connect(&mut incarnations, &server("b", 32), 1003), (1, false));
+    }
+
+    #[test]
+    fn failing_over_and_back_counts_twice() {
+        let mut incarnations = connected();
+        assert_eq!(connect(&mut incarnations, &promoted("b", "1"), 1010), (1, true));
+        assert_eq!(connect(&mut incarnations, &promoted("a", "2"), 1020), (2, true));
+        assert_eq!(connect(&mut incarnations, &promoted("a", "2"), 1030), (2, false));
+        assert_eq!(connect(&mut incarnations, &server("a", 9000), 5000), (2, false), "it has forgotten its promotion");
+    }
+
     #[test]
     fn long_running_master_is_not_quarantined() {
         let quarantine = MasterHistory::default().check_server(&server("a", 500), at(1000)).unwrap();
