@@ -58,6 +58,8 @@ pub enum Scenario {
     /// A series of faults, each of which hits a minority of three or five masters, and heals in time for the next.
     /// Callers race for long leases just as each fault begins.
     RollingFaults,
+    /// Some or all masters restart without their data, while callers wait for long, renewed leases.
+    EmptyRestarts,
 }
 
 impl Plan {
@@ -76,6 +78,7 @@ impl Plan {
             13 if self.is_small() => Scenario::BlockedEventLoop,
             14 if self.is_small() && self.masters.len() > 2 && random.random_bool(0.5) => Scenario::RollingFaults,
             15 if self.is_small() => Scenario::SimultaneousCallers,
+            16 if self.is_small() => Scenario::EmptyRestarts,
             17 => Scenario::Deletions,
             _ => Scenario::Random,
         }
@@ -104,6 +107,7 @@ impl Plan {
             Scenario::BusyReaders => self.draw_busy_readers(random),
             Scenario::MovingQuorum => self.draw_moving_quorum(random),
             Scenario::RollingFaults => self.draw_rolling_faults(random),
+            Scenario::EmptyRestarts => self.draw_empty_restarts(random),
         }
     }
 
@@ -363,6 +367,33 @@ impl Plan {
             masters.shuffle(random);
             for &master in &masters[..self.largest_minority()] {
                 self.draw_outage(master, at, duration, random);
+            }
+        }
+    }
+
+    fn draw_empty_restarts(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.clients.truncate(3);
+        self.set_workers(|| random.random_range(1..=2));
+        // With the longer TTLs, the next regular renewal would be too late for the grace period.
+        self.ttl_ms = log_uniform(random, 3000, 15_000);
+        self.renews = 1.0;
+        self.retry_delay = log_uniform(random, 100, 1000) * MS;
+        self.timeout = random.random_bool(0.9).then_some(2 * self.ttl_ms * MS);
+        self.operations = 10;
+
+        let ttl = self.ttl_ms * MS;
+        for _ in 0..2 {
+            let mut at = self.faults.last().map_or(0, |&(at, _)| at + ttl) + random.random_range(0..ttl);
+            let interval = one_of(random, &[0, 0, 100 * MS, 2 * SECOND]);
+            let mut masters: Vec<_> = (0..self.masters.len()).collect();
+            masters.shuffle(random);
+            let count = random.random_range(1..=2 * masters.len());
+            for master in masters.into_iter().take(count) {
+                let duration = log_uniform(random, MS, ttl / 4);
+                self.faults.push((at, Fault::Kill { master, duration, loses_data: true }));
+                self.end = at + ttl;
+                at += interval;
             }
         }
     }

@@ -27,6 +27,9 @@ pub struct Stats {
     pub extensions_by_others: u64,
     pub ownership_checks: u64,
     pub losses: u64,
+    /// How many locks were restored after a restart, and how many of those reached a master after the release began.
+    pub restorations: u64,
+    pub late_restorations: u64,
     /// How often several callers attempted a free lock at the same moment, and how often all of them failed.
     pub races: u64,
     pub races_without_winner: u64,
@@ -53,6 +56,8 @@ impl Stats {
         self.extensions_by_others += other.extensions_by_others;
         self.ownership_checks += other.ownership_checks;
         self.losses += other.losses;
+        self.restorations += other.restorations;
+        self.late_restorations += other.late_restorations;
         self.races += other.races;
         self.races_without_winner += other.races_without_winner;
         self.waited += other.waited;
@@ -69,6 +74,7 @@ impl fmt::Display for Stats {
         write!(f, "{} master faults after a client crash, ", self.master_faults_after_crash)?;
         write!(f, "{} extensions, {} of them by another client, ", self.extensions, self.extensions_by_others)?;
         write!(f, "{} owned() calls, {} losses, {} commands, ", self.ownership_checks, self.losses, self.commands)?;
+        write!(f, "{} restorations, {} of them late, ", self.restorations, self.late_restorations)?;
         write!(f, "{} races, {} of them without a winner, ", self.races, self.races_without_winner)?;
         write!(f, "{} ms of waiting, {} events", self.waited / MS, self.events)
     }

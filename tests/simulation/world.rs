@@ -90,6 +90,10 @@ pub enum Event {
     CheckMinHold { op: usize },
     /// A lease has reached `max_hold`.
     CheckMaxHold { op: usize },
+    /// By now, the release of a restored lock must have reached every reachable master.
+    CheckRestoredKeyRemoved { op: usize },
+    /// By now, a restored key must have expired on every master.
+    CheckRestoredKeyExpired { op: usize },
     /// A holder is notified if its lock has expired.
     CheckExpiry { worker: usize, op: usize },
     /// The wait of a session ends before its deadline, and the clock is checked again.
@@ -502,6 +506,8 @@ impl World {
             Event::CheckQueueEmpty { op } => self.check_queue_empty(op),
             Event::CheckMinHold { op } => self.check_min_hold(op),
             Event::CheckMaxHold { op } => self.check_max_hold(op),
+            Event::CheckRestoredKeyRemoved { op } => self.check_restored_key_removed(op),
+            Event::CheckRestoredKeyExpired { op } => self.check_restored_key_expired(op),
             Event::CheckExpiry { worker, op } => self.look_at_lease(worker, op),
             Event::Wake { session } => _ = self.runnable.insert(session),
         }

@@ -4,10 +4,11 @@
 //! purpose is to tell a few round trips from a timeout. `tests/replies` checks exact times.
 
 use redlock::engine::request::{Request, Retry};
-use redlock::timing::REPLY_TIMEOUT;
+use redlock::timing::{GRACE_PERIOD, REPLY_TIMEOUT};
 
 use crate::simulation::checks::history::Op;
 use crate::simulation::checks::majority::RECOVERY_TIME;
+use crate::simulation::faults::Fault;
 use crate::simulation::host::lock;
 use crate::simulation::network::Conn;
 use crate::simulation::plan::Plan;
@@ -70,14 +71,19 @@ impl Plan {
         let reading_permits = if permits > 0 { self.release_bound() } else { 0 };
         let round = reading_permits + voting + self.release_bound();
         let delay_with_jitter = self.retry_delay * 11 / 10;
+        // Limit (failover.md): every call but `lock()` waits out a grace period, whatever its timeout. That takes one
+        // failed round, and the attempt then starts over.
+        let has_restart =
+            self.faults.iter().any(|(_, fault)| matches!(fault, Fault::Kill { .. } | Fault::PowerCut { .. }));
+        let grace = if has_restart { round + as_nanos(GRACE_PERIOD) } else { 0 };
         match request.retry {
             Retry::Count(attempts) => attempts * (MAX_ROUNDS_PER_ATTEMPT * round + delay_with_jitter),
-            Retry::Never => (MAX_ROUNDS_PER_ATTEMPT + permits) * round,
+            Retry::Never => (MAX_ROUNDS_PER_ATTEMPT + permits) * round + grace,
             // An attempt that starts just before the timeout may finish. It may read, set and roll back each permit.
             Retry::Until(timeout) if self.is_ideal(request.ttl_ms) => {
                 as_nanos(timeout) + self.time_to_attempt() + permits * self.round_trips(4)
             }
-            Retry::Until(timeout) => as_nanos(timeout) + as_nanos(REPLY_TIMEOUT) + self.release_bound(),
+            Retry::Until(timeout) => as_nanos(timeout) + as_nanos(REPLY_TIMEOUT) + self.release_bound() + grace,
         }
     }
 

@@ -96,6 +96,7 @@ impl World {
     /// Records that a lease is renewed from now on, for at most `max_hold`.
     pub fn record_renewing(&mut self, op: usize, max_hold: Option<Duration>) {
         self.lease_record(op).is_renewed = true;
+        self.protect(op);
         if let Some(max_hold) = max_hold {
             let client = self.history.ops[op].client;
             let at = self.true_time(client, self.local_time(client).after(max_hold));
@@ -153,7 +154,13 @@ impl World {
             let was_in_flight = facts.iter().any(|facts| facts.last_granted_at >= call.start.at);
             was_in_flight && facts.iter().all(|facts| facts.granted && !facts.granted_after_release)
         };
-        let had_lock = |master: &usize| masters_on_release.contains(master) || got_lock_just_in_time(*master);
+        // By the same limit, a master that has lost the key in a restart can't show that until it has recovered.
+        let is_recovering = |master: usize| {
+            self.plan.scenario == Scenario::EmptyRestarts && !self.could_vote(call.client, master, call.start.at)
+        };
+        let had_lock = |&master: &usize| {
+            masters_on_release.contains(&master) || got_lock_just_in_time(master) || is_recovering(master)
+        };
         let was_on_quorum = self.masters().filter(had_lock).count() >= self.quorum();
         // Limit (guarantee 2): only replies that arrive in time show a loss.
         let could_tell = self.local_time(call.client) < record.expires_at();
@@ -176,6 +183,9 @@ impl World {
     pub fn record_loss(&mut self, op: usize, reason: Reason) {
         self.stats.losses += 1;
         self.log_with(|world| format!("{}: LOST, {reason:?}; {}", world.describe_op(op), world.describe_lease(op)));
+        if self.history.leases[&op].lease.with(|state| state.is_restoring()) {
+            self.record_restoring(op);
+        }
         // A loss that only the release detects is reported with its replies. The holder has stopped by then.
         if self.was_released_earlier(op) {
             self.check_loss_is_real(op, reason);
@@ -226,7 +236,7 @@ impl World {
 
     /// Checks that a lease has not expired without its holder being notified.
     pub fn check_expiry_was_announced(&mut self, op: usize) {
-        if !self.history.leases[&op].lease.with(|state| state.has_ended()) {
+        if self.history.leases[&op].lease.with(|state| !state.has_ended() && state.loss().is_none()) {
             self.check_notice_is_early(op);
         }
     }

@@ -33,6 +33,11 @@ pub const fn drift_ms(ttl_ms: u64) -> u64 {
     ttl_ms / 100 + 2
 }
 
+/// Whether the holder of `op` uses a `with` block, instead of `acquire()`.
+pub const fn is_in_block(op: usize) -> bool {
+    op % 4 != 1
+}
+
 /// All drivers, and the notifications of their leases.
 pub struct Leases {
     workload: LeaseWorkload,
@@ -117,6 +122,10 @@ impl Listener for Recorder {
         unreachable!("no master is delegated");
     }
 
+    fn is_in_block(&self) -> bool {
+        is_in_block(self.op)
+    }
+
     fn on_log_event(&self) {}
 }
 
@@ -131,7 +140,7 @@ impl Leases {
             max_hold: random.random_bool(0.3).then_some(Duration::from_millis(max_hold_ms)),
             deschedules: one_of(&mut random, &[0.0, 0.0, 0.02, 0.2]),
         };
-        if matches!(plan.scenario, Scenario::ReleaseByOthers | Scenario::Overload) {
+        if matches!(plan.scenario, Scenario::ReleaseByOthers | Scenario::Overload | Scenario::EmptyRestarts) {
             workload.deschedules = 0.0;
         }
         if plan.scenario == Scenario::RollingFaults {
@@ -218,7 +227,10 @@ impl World {
                 LeaseEvent::ExtensionAttempt { op, was_extended, began } => {
                     self.record_lease_extension(op, was_extended, began);
                 }
-                LeaseEvent::Lost { op, reason } => self.record_loss(op, reason),
+                LeaseEvent::Lost { op, reason } => {
+                    self.record_loss(op, reason);
+                    self.react_to_loss(op);
+                }
             }
         }
 

@@ -17,10 +17,10 @@ use tokio::sync::oneshot;
 use crate::simulation::checks::leases::ExtensionRecord;
 use crate::simulation::client::driver::drift_ms;
 use crate::simulation::client::worker::Activity;
-use crate::simulation::faults::ViolatedAssumption;
+use crate::simulation::faults::{Fault, ViolatedAssumption};
 use crate::simulation::plan::{Sharing, chance, log_uniform};
 use crate::simulation::scenarios::Scenario;
-use crate::simulation::time::{MS, Nanos};
+use crate::simulation::time::{MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
 
 /// A held lock, and the state of its holder.
@@ -118,6 +118,7 @@ impl World {
         let episode = self.plan.episode();
         let work_time = match self.plan.scenario {
             Scenario::MovingQuorum => self.plan.end.saturating_sub(self.now()),
+            Scenario::EmptyRestarts => self.random.random_range(0..2 * self.plan.ttl_ms * MS),
             Scenario::RollingFaults if self.workers[worker].is_busy => MS,
             // The first episode only opens the connections. Later leases end in their episode, or outlast two faults.
             Scenario::RollingFaults if self.now() > episode * 2 && self.random.random_bool(0.7) => episode * 3 / 2,
@@ -134,6 +135,22 @@ impl World {
             self.schedule_in(self.plan.ttl_ms * MS / 4, Event::Extend { worker, op });
         }
         work_time
+    }
+
+    /// Lets some holders stop just as their lock is being restored. A master may freeze at that moment, and so execute
+    /// the restoring `SET` after the release.
+    pub fn react_to_loss(&mut self, op: usize) {
+        if !self.is_protected(op) || !self.random.random_bool(0.3) {
+            return;
+        }
+        let delay = self.random.random_range(0..self.plan.round_trips(1));
+        self.schedule_in(delay, Event::Step { worker: self.history.ops[op].worker });
+        if self.random.random_bool(0.5) {
+            let master = self.random.random_range(self.masters());
+            let duration = log_uniform(&mut self.random, MS, 5 * SECOND);
+            self.schedule(self.now(), Event::Fault { index: self.plan.faults.len() });
+            self.plan.faults.push((self.now(), Fault::Freeze { master, duration }));
+        }
     }
 
     /// Makes the holder check by `expires_at` whether its lock has expired.

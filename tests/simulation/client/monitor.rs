@@ -26,7 +26,7 @@ impl World {
 
     /// Calls `owned()` and schedules the next call, unless the lease has ended.
     pub fn begin_ownership_check(&mut self, worker: usize, op: usize) {
-        if self.safety.held_lock_value(op).is_none() {
+        if self.safety.held_lock_value(op).is_none() && !self.is_protected(op) {
             return;
         }
         let session = self.check_out_spare_session(self.workers[worker].client);
