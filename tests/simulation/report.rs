@@ -85,6 +85,7 @@ pub fn assumption_table(rows: &[(Option<ViolatedAssumption>, Run)]) -> String {
 #[cfg(feature = "mutants")]
 mod mutants {
     use super::{Mutant, Run, Seeds, ViolatedAssumption, Write, runner, write_to_docs};
+    use crate::simulation::scenarios::ROLLING_FAULTS;
 
     pub fn mutant_from_environment() -> Option<Mutant> {
         super::choice_from_environment("BUG", Mutant::ALL)
@@ -107,9 +108,10 @@ mod mutants {
         }
     }
 
-    /// Runs the same seeds with every mutant.
+    /// Runs the same seeds with every mutant, except for one that is too rare outside its own scenario.
     pub fn mutants(seeds: Seeds) -> Vec<Row> {
         let run_mutant = |&mutant: &Mutant| {
+            let seeds = if mutant == Mutant::BareQuorumStays { seeds.at_position(ROLLING_FAULTS) } else { seeds };
             let run = runner::run(seeds, Some(mutant), assumption_for(mutant));
             println!("{mutant:?}: {}", run.explain());
             Row { mutant, run }

@@ -13,7 +13,9 @@ use crate::simulation::server::master::Kind;
 use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 
 /// The seeds of one scenario are this far apart.
-const CYCLE: u64 = 20;
+pub const CYCLE: u64 = 20;
+/// The position of [`Scenario::RollingFaults`] in that cycle.
+pub const ROLLING_FAULTS: u64 = 14;
 
 /// How often the callers of [`Scenario::SimultaneousCallers`] start. The previous lock has long expired by then.
 pub const CRON_INTERVAL: Nanos = 5 * SECOND;
@@ -76,7 +78,9 @@ impl Plan {
             11 if self.is_small() && random.random_bool(0.5) => Scenario::Overload,
             12 if self.is_small() && self.masters.len() > 2 => Scenario::MovingQuorum,
             13 if self.is_small() => Scenario::BlockedEventLoop,
-            14 if self.is_small() && self.masters.len() > 2 && random.random_bool(0.5) => Scenario::RollingFaults,
+            ROLLING_FAULTS if self.is_small() && self.masters.len() > 2 && random.random_bool(0.5) => {
+                Scenario::RollingFaults
+            }
             15 if self.is_small() => Scenario::SimultaneousCallers,
             16 if self.is_small() => Scenario::EmptyRestarts,
             17 => Scenario::Deletions,
