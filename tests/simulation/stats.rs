@@ -30,6 +30,8 @@ pub struct Stats {
     /// How many locks were restored after a restart, and how many of those reached a master after the release began.
     pub restorations: u64,
     pub late_restorations: u64,
+    /// How many restoring `SET`s a master executed after the release itself.
+    pub overtaken_restorations: u64,
     /// How often several callers attempted a free lock at the same moment, and how often all of them failed.
     pub races: u64,
     pub races_without_winner: u64,
@@ -58,6 +60,7 @@ impl Stats {
         self.losses += other.losses;
         self.restorations += other.restorations;
         self.late_restorations += other.late_restorations;
+        self.overtaken_restorations += other.overtaken_restorations;
         self.races += other.races;
         self.races_without_winner += other.races_without_winner;
         self.waited += other.waited;
@@ -75,6 +78,7 @@ impl fmt::Display for Stats {
         write!(f, "{} extensions, {} of them by another client, ", self.extensions, self.extensions_by_others)?;
         write!(f, "{} owned() calls, {} losses, {} commands, ", self.ownership_checks, self.losses, self.commands)?;
         write!(f, "{} restorations, {} of them late, ", self.restorations, self.late_restorations)?;
+        write!(f, "{} overtaken by the release, ", self.overtaken_restorations)?;
         write!(f, "{} races, {} of them without a winner, ", self.races, self.races_without_winner)?;
         write!(f, "{} ms of waiting, {} events", self.waited / MS, self.events)
     }

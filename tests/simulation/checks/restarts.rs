@@ -111,7 +111,7 @@ impl World {
     /// Schedules the checks that a restored key is removed after its release, or else expires.
     pub fn schedule_removal_of_restored_key(&mut self, op: usize) {
         if self.history.leases[&op].lease.with(|state| state.was_lost_in_restart()) {
-            self.schedule_in(self.time_to_resend(), Event::CheckRestoredKeyRemoved { op });
+            self.schedule_in(self.plan.time_to_repair(), Event::CheckRestoredKeyRemoved { op });
             self.schedule_expiry_of_restored_key(op);
         }
     }
@@ -154,10 +154,10 @@ impl World {
         let lock_value = &self.history.leases[&op].lease.lock_state().lock_value;
         let resources = &self.history.ops[op].resources;
         let has_key = |&master: &usize| resources.iter().any(|name| self.nodes[master].master.has(name, lock_value));
-        let was_late = |facts: Facts| facts.last_granted_at > self.history.ops[op].start.at;
-        let was_set_late = self.was_released_earlier(op)
-            && self.masters().flat_map(|master| self.facts_of(op, lock_value, master)).any(was_late);
-        self.stats.late_restorations += u64::from(was_set_late);
+        let facts: Vec<_> = self.masters().flat_map(|master| self.facts_of(op, lock_value, master)).collect();
+        let was_late = |facts: &Facts| facts.last_granted_at > self.history.ops[op].start.at;
+        self.stats.late_restorations += u64::from(self.was_released_earlier(op) && facts.iter().any(was_late));
+        self.stats.overtaken_restorations += u64::from(facts.iter().any(|facts| facts.granted_after_release));
         if let Some(master) = self.masters().find(has_key) {
             self.violation(Violation::RestoredKeyStays, &[op], &format!("op {op} has expired, but not on {master}"));
         }

@@ -143,14 +143,18 @@ impl World {
         if !self.is_protected(op) || !self.random.random_bool(0.3) {
             return;
         }
-        let delay = self.random.random_range(0..self.plan.round_trips(1));
-        self.schedule_in(delay, Event::Step { worker: self.history.ops[op].worker });
+        let mut max_delay = self.plan.round_trips(1);
         if self.random.random_bool(0.5) {
             let master = self.random.random_range(self.masters());
-            let duration = log_uniform(&mut self.random, MS, 5 * SECOND);
+            let duration = log_uniform(&mut self.random, 100 * MS, 5 * SECOND);
             self.schedule(self.now(), Event::Fault { index: self.plan.faults.len() });
             self.plan.faults.push((self.now(), Fault::Freeze { master, duration }));
+            if self.random.random_bool(0.7) {
+                max_delay = duration; // the `SET` may time out, so that the release uses another connection
+            }
         }
+        let delay = self.random.random_range(0..max_delay);
+        self.schedule_in(delay, Event::Step { worker: self.history.ops[op].worker });
     }
 
     /// Makes the holder check by `expires_at` whether its lock has expired.
