@@ -7,7 +7,9 @@ import logging
 import os
 import sys
 import threading
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable
+from weakref import WeakValueDictionary
 
 from redlock._core.greenlets import native_thread_starter
 from redlock._redlock import close_unused, discard_inherited_state, is_subinterpreter, prepare_fork, resume_driver
@@ -16,6 +18,8 @@ logger = logging.getLogger("redlock")
 
 # Seconds that the uWSGI master waits for a new thread to start.
 THREAD_START_TIMEOUT = 1.0
+MAX_WORKERS = 32
+_WORKERS: "WeakValueDictionary[object, Workers]" = WeakValueDictionary()  # a pool lasts while it has threads
 
 
 @functools.cache
@@ -74,6 +78,40 @@ def _bootstrap(target: Callable[[], object], name: str, on_started: Callable[[],
         target()
     else:
         on_started()
+
+
+class Workers:
+    """A bounded pool of daemon threads. ``ThreadPoolExecutor`` would delay exit, and reject work in exit handlers."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self.queue: deque[tuple[str, object, Callable[[], object]]] = deque()
+        self._vacancies = [None] * MAX_WORKERS  # not a semaphore, because a signal handler may re-enter `submit`
+
+    @staticmethod
+    def of(name: str, clients: Iterable[object] | None) -> "Workers":
+        """Return the pool that does one job for these clients. Greenlets and native threads do not share a pool."""
+        key = (name, os.getpid(), native_thread_starter(), *map(id, clients or ()))
+        return _WORKERS.setdefault(key, Workers(name))
+
+    def submit(self, text: str, lease: object, function: Callable[[], object], *, may_block: bool = True) -> None:
+        """Queue a :func:`call_and_log_errors`. If a thread cannot be started, a caller that may block does the work."""
+        self.queue.append((text, lease, function))
+        with contextlib.suppress(IndexError):  # no vacancy
+            self._vacancies.pop()
+            try:
+                start_thread(self._work, self._name)
+            except RuntimeError:
+                if may_block:
+                    self._work()
+
+    def _work(self) -> None:
+        with contextlib.suppress(IndexError):
+            while True:
+                call_and_log_errors(*self.queue.popleft())
+        self._vacancies.append(None)
+        with contextlib.suppress(IndexError):  # work may have arrived just before the vacancy
+            self.submit(*self.queue.popleft())
 
 
 def _before_fork() -> None:

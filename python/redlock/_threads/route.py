@@ -1,11 +1,10 @@
 """Runs operations in the calling thread."""
 
-import contextlib
 import contextvars
 
 from redlock._clients.delegate import Delegate
 from redlock._core.exceptions import MultipleRedlockException
-from redlock._core.process import start_thread
+from redlock._core.process import Workers
 from redlock._core.queries import Query, R
 from redlock._core.route import BaseRoute, BeforeWait
 from redlock._redlock import Operation, Outcome, is_collecting
@@ -94,6 +93,6 @@ class Route(BaseRoute):
             engine.perform(operation)
 
     def perform_in_background(self, operation: Operation) -> None:
-        """Start an operation in a new thread. Does nothing if a thread cannot be started."""
-        with contextlib.suppress(RuntimeError):
-            start_thread(lambda: self.perform(operation), "redlock-release")
+        """Start an operation in a pool of its own, because the retries of a release can last for a whole TTL."""
+        workers = Workers.of("redlock-retry", self.server_set.clients)
+        workers.submit("Error releasing %r", operation.resources, lambda: self.perform(operation), may_block=False)
