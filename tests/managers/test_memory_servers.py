@@ -375,3 +375,20 @@ def test_memory_url_validates_connection_options(manager):
     assert manager.from_url("memory://", password="secret", ssl_cert_reqs="none").quorum == 2
     with pytest.raises(ValueError, match="prefx"):
         manager.from_url("memory://", prefx="app:")
+
+
+@pytest.mark.parametrize("lock", ["plain", "fenced", "read"])
+def test_expired_keys_are_freed(lock):
+    (server,) = servers = MemoryServers(1)
+    dlm = Redlock(servers)
+    server.set("kept", "value")
+    for number in range(200):
+        if lock == "plain":
+            assert dlm.lock(number, TTL)
+        elif lock == "fenced":
+            take(dlm, number, fencing=True).release()
+        else:
+            assert dlm.rwlock(number, renew=False).read.acquire()
+        servers.advance(48 * AN_HOUR)
+    assert len(server._values) + len(server._readers) + len(server._fences) < 20
+    assert server.get("kept") == b"value"
