@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 
 from redlock import AsyncRedlock, CannotObtainLock, Redlock
 from support import programs
+from support.clients import custom_client
 from support.locks import atake, nothing_left, take, warm
 from support.servers import wait_until
 
@@ -96,3 +99,21 @@ with contextlib.ExitStack() as blocks:
 """
     first, _, last = map(int, programs.run(program, masters(1)[0].url, timeout=120).split())
     assert last < 1.5 * first
+
+
+def test_many_waiters_on_custom_client_poll_less_often(masters, monkeypatch):
+    """Otherwise their attempts would use up the CPU time that the holder needs."""
+    (server,) = masters(1)
+    dlm = Redlock([custom_client(server, is_async=False)], retry_delay=0.002)
+    waiters, delays, sleep = 20, [], time.sleep
+    monkeypatch.setattr(
+        "redlock._clients.backend.time", SimpleNamespace(sleep=lambda delay: (delays.append(delay), sleep(delay)))
+    )
+    with ThreadPoolExecutor(waiters) as pool, dlm.mutex("r", ttl=TTL_SECONDS):
+        results = pool.map(lambda _: take(dlm, ttl=TTL_SECONDS).release(), range(waiters))
+        wait_until(lambda: dlm.stats().waiting == waiters)
+        begin = len(delays) + waiters  # each waiter may have chosen one delay before that
+        wait_until(lambda: len(delays) > begin + waiters)
+        longest = max(delays[begin:])
+    assert len(list(results)) == waiters
+    assert longest >= 0.001 * waiters
