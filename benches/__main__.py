@@ -11,6 +11,7 @@ import sys
 from importlib.metadata import version
 
 from .results import OURS, RESULTS
+from .scale import scale
 from .scenarios import SCENARIOS
 
 
@@ -18,8 +19,12 @@ def main() -> None:
     """Measure, print and save."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # this stops the servers, too
     parser = argparse.ArgumentParser(prog="benches", description="Compare this library with others.")
-    parser.add_argument("only", nargs="?", choices=SCENARIOS, help="run only this scenario")
-    only = parser.parse_args().only
+    parser.add_argument("only", nargs="?", choices=[*SCENARIOS, "scale"], help="run only this scenario")
+    parser.add_argument("words", nargs="*", help="run only the rows of `scale` whose title contains all of these")
+    options = parser.parse_args()
+    only = options.only
+    if options.words and only != "scale":
+        parser.error("only `scale` can run single rows")
     tables: dict[str, list[object]] = {name: [] for name in SCENARIOS if only in {None, name}}
     for name, rows in tables.items():
         for row in SCENARIOS[name]():
@@ -32,6 +37,8 @@ def main() -> None:
     if not only:
         system = f"{platform.system()} with {os.cpu_count()} cores and Python {platform.python_version()}"
         RESULTS.write_text(json.dumps({"run": f"version {version(OURS)}, on {system}", "tables": tables}))
+    if only in {None, "scale"}:
+        scale(options.words)
 
 
 if __name__ == "__main__":

@@ -52,7 +52,7 @@ def free() -> Iterator[Row]:
         yield Row(f"Failed attempt, {where}", _take_turns(askers, servers, round_trip, is_held=True))
 
 
-def scale() -> Iterator[Row]:
+def held() -> Iterator[Row]:
     """Measure the cost of one more lease for a caller that already holds many."""
     for leases in 1000, 20_000:
         yield Row(f"Empty `with` block while holding {leases:,} leases", _take_turns([*MUTEXES], 1, 0, leases=leases))
@@ -208,4 +208,4 @@ def _rate(calls: list[Call], begin: float) -> Cell:
     return Cell(rate, f"{rate:.0f}/s")
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in (free, scale, outage, contention, simultaneous, rollout, load)}
+SCENARIOS = {scenario.__name__: scenario for scenario in (free, held, outage, contention, simultaneous, rollout, load)}
