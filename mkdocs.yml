@@ -82,6 +82,7 @@ nav:
           - redlock-py API: reference/redlock-py.md
           - Type aliases: reference/types.md
       - CLI: cli.md
+      - Limits: reference/limits.md
       - "Connecting: URLs, TLS, Sentinel and Cluster": connecting.md
       - Security and ACL permissions: security.md
       - Supported platforms: platforms.md

@@ -16,26 +16,30 @@ use crate::engine::Masters;
 use crate::engine::exchange::MAX_CONCURRENCY;
 use crate::engine::fanout::Fanout;
 use crate::engine::read::{self, Tracking};
-use crate::engine::request::Request;
+use crate::engine::request::{Request, Retry};
 use crate::error::Error;
 use crate::master::Master;
 use crate::quorum;
 use crate::runtime::Handle;
-use crate::timing::HEDGE_DELAY;
+use crate::timing::{HEDGE_DELAY, REPLY_TIMEOUT};
 
 /// How many permits are read first. The rest are read only if all of these are held, so the cost of a call does not
 /// grow with the size of an unsaturated semaphore.
 const SAMPLE_SIZE: usize = 64;
 
-/// Returns the index of the permit most likely to be granted, or `None` if all permits are held. Ties are broken at
+/// Returns the index of the permit most likely to be granted, or `None` if all that were read are held. Ties are broken at
 /// random, so that callers rarely collide. Permits in `attempted` are chosen last.
 pub(super) async fn choose(masters: &Masters, request: &Request, attempted: &[usize]) -> Option<usize> {
     let mut permits: Vec<usize> = (0..request.target.permits().len()).collect();
     masters.handle().with_random(|random| permits.shuffle(random));
     permits.sort_by_key(|permit| attempted.contains(permit));
     let (sample, rest) = permits.split_at(permits.len().min(SAMPLE_SIZE));
+    // A burst of calls leaves the rest to the wait queue, where one read serves them all.
+    let has_time = matches!(request.retry, Retry::Until(timeout) if timeout >= REPLY_TIMEOUT);
+    let may_wait = has_time && masters.may_queue(request);
+    let can_defer = || may_wait && masters.contention.is_burst(&request.target.queue_name());
     match choose_among(masters, request, sample, attempted).await {
-        None if !rest.is_empty() => choose_among(masters, request, rest, attempted).await,
+        None if !rest.is_empty() && !can_defer() => choose_among(masters, request, rest, attempted).await,
         best => best,
     }
 }

@@ -5,10 +5,11 @@ use redis::{Value, cmd};
 
 use crate::address::Address;
 use crate::engine::Masters;
-use crate::engine::exchange::tolerate_error;
+use crate::engine::exchange::{query, tolerate_error};
 use crate::engine::inspect::{is_key_denied, peek, read_each};
+use crate::engine::read::allow_replies;
 use crate::engine::request::Stored;
-use crate::error::{Error, is_redirection};
+use crate::error::Error;
 use crate::lock_value;
 use crate::master::Master;
 use crate::master::connection::Connection;
@@ -18,7 +19,7 @@ use crate::wire::script::{self, BadReply, Reply};
 const BATCH_SIZE: usize = 1000;
 
 /// The reply size allowed for one batch of names, in KiB.
-const BATCH_KIB: usize = 4096;
+const BATCH_KIB: u64 = 256 * 1024;
 
 /// The progress of one master's scan, and the result of the latest batch.
 #[derive(Debug, Clone, Default)]
@@ -28,7 +29,9 @@ pub struct Scan {
     cursor: u64,
     /// The approximate number of keys examined so far.
     pub scanned: usize,
-    /// The names in the latest batch that may be locks.
+    /// The keys in the latest batch. The caller removes those that it does not want the next batch to read.
+    pub unread: Vec<Vec<u8>>,
+    /// The keys of the previous batch that may be locks.
     pub names: Vec<Vec<u8>>,
 }
 
@@ -40,12 +43,8 @@ impl Scan {
     }
 }
 
-/// The result of one `SCAN` command.
-struct Batch {
-    /// The cursor of the next batch, or 0 if the node has been scanned completely.
-    cursor: u64,
-    names: Vec<Vec<u8>>,
-}
+/// The reply to `SCAN`: the next cursor, or 0 if the node has been scanned completely, and the keys.
+type Batch = (u64, Vec<Vec<u8>>);
 
 /// Scans the next batch of names that match the glob `pattern` on each master. `scans` is the previous result, or empty
 /// for the first batch. A master whose scan has failed is not queried again.
@@ -60,58 +59,46 @@ pub async fn next_batch(masters: &Masters, pattern: &[u8], scans: &[Result<Scan,
     masters.query_all(scan_master).await
 }
 
-/// Scans the next batch on one master, and moves on to its next node if the current one is complete.
+/// Reads the previous batch and scans the next on one master. Moves on to its next node if this one is complete.
 async fn advance(master: &Master, pattern: &[u8], scan: Scan) -> Result<Scan, Error> {
+    let names = select_locks(master, &scan.unread).await?;
     let mut nodes = match scan.nodes {
         Some(nodes) => nodes,
         None => master.shards().await?,
     };
-    let Some(node) = nodes.last() else { return Ok(Scan { nodes: Some(nodes), names: Vec::new(), ..scan }) };
+    let Some(node) = nodes.last() else { return Ok(Scan { nodes: Some(nodes), unread: Vec::new(), names, ..scan }) };
 
-    let exchange = |connection| scan_batch(master, connection, pattern, scan.cursor).map_ok(tolerate_error);
+    let exchange = |connection| scan_batch(connection, pattern, scan.cursor).map_ok(tolerate_error);
     let tolerated = master.call_shard(node.as_ref(), exchange).await?;
     let reply = tolerated?;
-    let Batch { cursor, names } = reply?;
+    let (cursor, unread) = reply?;
     if cursor == 0 {
         nodes.pop();
     }
-    Ok(Scan { nodes: Some(nodes), cursor, scanned: scan.scanned + BATCH_SIZE, names })
+    Ok(Scan { nodes: Some(nodes), cursor, scanned: scan.scanned + BATCH_SIZE, unread, names })
 }
 
-/// Runs one `SCAN`, and returns the next cursor and the names whose values look like lock values.
-async fn scan_batch(
-    master: &Master,
-    connection: Connection,
-    pattern: &[u8],
-    cursor: u64,
-) -> Result<Reply<Batch>, Error> {
+/// Runs one `SCAN`.
+async fn scan_batch(connection: Connection, pattern: &[u8], cursor: u64) -> Result<Reply<Batch>, Error> {
     let mut scan = cmd("SCAN");
     scan.arg(cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(BATCH_SIZE).arg("TYPE").arg("string");
-    let reply = {
-        let _size_allowance = connection.expect_values(BATCH_KIB);
-        connection.call(&scan, None).await?
-    };
-    let Batch { cursor, names } = match script::parse(reply, parse_batch) {
-        Ok(batch) => batch,
-        error => return Ok(error),
-    };
+    allow_replies(&connection, BATCH_KIB);
+    Ok(script::parse(connection.call(&scan, None).await?, parse_batch))
+}
 
-    let values = read_each(master, &names, |name| peek(&connection, name)).await;
-    let mut found = Vec::new();
-    for (name, value) in names.into_iter().zip(values) {
-        match value? {
-            Ok(Some(Stored::String(value))) if lock_value::may_be_lock_value(&value) => found.push(name),
-            Ok(_) => {}
-            Err(BadReply::Rejected(error)) if is_redirection(&error) => found.push(name), // slot is migrating
-            Err(BadReply::Rejected(error)) if is_key_denied(&error) => {}
-            Err(error) => return Ok(Reply::Err(error)),
-        }
-    }
-    Ok(Reply::Ok(Batch { cursor, names: found }))
+/// Returns the `names` whose values look like lock values.
+async fn select_locks(master: &Master, names: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, Error> {
+    let select = |connection, name| async move {
+        Ok(match peek(&connection, name).await? {
+            Ok(Some(Stored::String(value))) if lock_value::may_be_lock_value(&value) => Ok(Some(name.to_vec())),
+            Err(BadReply::Rejected(error)) if is_key_denied(&error) => Ok(None),
+            other => other.map(|_| None),
+        })
+    };
+    let read = |name| query(master, name, move |connection| select(connection, name));
+    read_each(master, names, read).await.into_iter().filter_map(Result::transpose).collect()
 }
 
 fn parse_batch(reply: Value) -> Result<Batch, Error> {
-    let (cursor, names) =
-        redis::from_redis_value(reply).map_err(|_| Error::unusable_reply(&"unexpected reply to SCAN"))?;
-    Ok(Batch { cursor, names })
+    redis::from_redis_value(reply).map_err(|_| Error::unusable_reply(&"unexpected reply to SCAN"))
 }

@@ -15,7 +15,7 @@ const BASE_BYTES: u64 = 64 * 1024;
 const BYTES_PER_COMMAND: u64 = 1024;
 
 /// A stream wrapper that limits incoming data based on the outstanding requests, so that no reply can exhaust memory.
-/// Legitimate replies to the engine's commands are short.
+/// Legitimate replies are short, except where the engine calls [`Expected::allow_kib`].
 ///
 /// Nothing is read before the first write. A server at its client limit sends an error unprompted, and redis-rs would
 /// discard that error if no command were pending.
@@ -33,6 +33,7 @@ pub(crate) struct Bounded<S> {
 #[derive(Debug, Clone, Default)]
 pub struct Outstanding {
     count: Arc<AtomicU64>,
+    extra_kib: Arc<AtomicU64>,
 }
 
 /// A guard that counts one expected message until dropped.
@@ -54,7 +55,16 @@ impl Outstanding {
     }
 
     fn allowance(&self) -> u64 {
-        BASE_BYTES.saturating_add(BYTES_PER_COMMAND.saturating_mul(self.count.load(Ordering::Relaxed)))
+        let base = BASE_BYTES + 1024 * self.extra_kib.load(Ordering::Relaxed);
+        base.saturating_add(BYTES_PER_COMMAND.saturating_mul(self.count.load(Ordering::Relaxed)))
+    }
+}
+
+impl Expected {
+    /// Allows `kib` more for as long as the connection is open: a reply or a notification still arrives after its
+    /// caller has left. The largest amount applies.
+    pub(crate) fn allow_kib(&self, kib: u64) {
+        self.outstanding.extra_kib.fetch_max(kib, Ordering::Relaxed);
     }
 }
 

@@ -5,7 +5,8 @@
 -- renew  Extends a reader's deadline. Replies like `read`.
 -- leave  Removes a reader, and the lock if no reader is left. Replies 1, or 0 if the caller was not a reader.
 -- read   Replies with the caller's value if the caller is a reader, the writer's if a writer holds the lock, or nil.
--- list   Replies with each reader's value and remaining time, or with the writer's value.
+-- list   Replies with the value and remaining time of the next 1,000 readers and of any with the same deadline, and then
+--        with the last deadline, or with the writer's value. Instead of a TTL, it takes the previous page's last deadline.
 -- close  Sets or refreshes the gate, unless it belongs to a writer that has waited at least as long. Replies OK or nil.
 -- open   Removes the gate if it belongs to the caller. Replies 1 or 0.
 local lock, readers, gate = KEYS[1], KEYS[2], KEYS[3]
@@ -28,7 +29,7 @@ if is_taken and action == 'leave' then
     call('del', readers)
     return 0
 elseif is_taken then
-    return action ~= 'join' and found
+    return action ~= 'join' and string.sub(found, 1, #lock_value + 900) -- the key may hold data of any size
 end
 
 local top = call('zrange', readers, -2, -1, 'withscores')
@@ -46,8 +47,12 @@ local is_reader = before and deadline > now
 if action == 'read' then
     return is_reader and lock_value
 elseif action == 'list' then
-    local list = call('zrange', readers, 0, -1, 'withscores')
+    -- A renewal only moves a reader to a later deadline, so paging by deadline misses none.
+    local first = call('zcount', readers, '-inf', math.max(ttl, now))
+    local limit = call('zrange', readers, first + 999, first + 999, 'withscores')[2]
+    local list = call('zrange', readers, first, limit and call('zcount', readers, '-inf', limit) - 1 or -1, 'withscores')
     for index = 2, #list, 2 do list[index] = list[index] - now end
+    list[#list + 1] = tonumber(limit)
     return list
 elseif not is_reader and (action == 'renew' or is_gated) then
     return false

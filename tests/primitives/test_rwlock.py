@@ -305,7 +305,8 @@ def test_in_memory_servers_match_lua_script(masters):
     for _ in range(3000):
         action = chance.choice(b"join join join renew leave leave read list close open open write".split())
         waited = 1_000_000 * chance.randint(0, 3) + 500_000 * (action != b"close")
-        words = action, chance.choice([b"a", b"b", b"c"]), 1_000_000 * chance.randint(1, 3), waited
+        ttl = 1_000_000 * chance.randint(1, 3) * (action != b"list")  # for a listing, 0 selects the first page
+        words = action, chance.choice([b"a", b"b", b"c"]), ttl, waited
         assert step(real.admin, *words) == step(memory, *words), words
 
 

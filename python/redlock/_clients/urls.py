@@ -3,6 +3,10 @@
 import re
 from urllib.parse import unquote
 
+MAX_SERVERS = 1000
+TOO_MANY_SERVERS = f"expected at most {MAX_SERVERS} servers"
+MAX_URLS_LENGTH = 1024 * 1024  # of a text that lists URLs
+_MAX_URL_LENGTH = 16 * 1024
 CANNOT_PARSE = (
     "cannot parse the credentials, host or port; percent-encode special characters in credentials "
     "(space as %20, comma as %2C, / as %2F, ? as %3F, # as %23, @ as %40, & as %26), and start the options with ?"
@@ -13,8 +17,8 @@ _COMMENT = re.compile(r"^\s*#.*|\s#(?!.*(@|://)).*")
 _QUOTED_OR_LABELED = re.compile(r"^[^:]*[^\w+:][^:]*://|^[^?]*[\"'\u2019\u201d]$")
 # Matches a string that lists several servers. redis-py would ignore all but one.
 _SEVERAL_URLS = re.compile(
-    r"\S[\s,;|]+(redis|valkey|unix)[+\w]*://"  # a separator before another scheme
-    r"|^rediss?://([^/?#]*@)?[^/?#@]*(/\d*)?[\s,;|]+[^\s,;|?#@][^@]*$"  # or between hosts, or after the database
+    r"\S\s*[\s,;|](redis|valkey|unix)[+\w]*://"  # a separator before another scheme
+    r"|^rediss?://([^/?#]*@)?[^/?#@]*(/\d*[\s,;|]*)?[\s,;|][^\s,;|?#@][^@]*$"  # or between hosts, or after the database
 )
 # Matches a URL in which redis-py would read part of the password as the port, the database or an option.
 _SPLIT_PASSWORD = re.compile(
@@ -34,6 +38,8 @@ _PATH = re.compile(r"(?:redis|valkey)s?://[^/?#]*(?P<path>[^?#]*)", re.IGNORECAS
 
 def split_urls(text: str) -> list[str]:
     """Split ``text`` into URLs. A comma is a separator only before a scheme, because Sentinel URLs contain commas."""
+    if len(text) > MAX_URLS_LENGTH:
+        raise ValueError(f"the list of URLs must be at most {MAX_URLS_LENGTH} characters long")
     lines = [_COMMENT.sub("", line) for line in text.replace("\ufeff", "").splitlines()]  # drop byte order marks
     urls = [part.strip(",") for line in lines for part in re.split(r"\s|,(?=[\w+]+://)", line)]
     return [url for url in urls if url]
@@ -54,6 +60,8 @@ def has_invalid_database(url: str) -> bool:
 
 def find_url_error(url: str) -> str | None:
     """Return why ``from_url`` and the CLI reject ``url``, or ``None`` to let the constructor decide."""
+    if len(url) > _MAX_URL_LENGTH:
+        return f"a URL must be at most {_MAX_URL_LENGTH} characters long"
     if url.startswith("#"):
         return "put a comment that contains @ or :// on its own line, and percent-encode a password's spaces and #"
     if _QUOTED_OR_LABELED.search(url):

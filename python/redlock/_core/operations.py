@@ -11,7 +11,7 @@ from typing import Any
 from redlock._core.route import BaseRoute
 from redlock._core.state import UNLOCK_ERROR
 from redlock._core.types import Milliseconds, SupportsUnlock, as_text
-from redlock._redlock import Operation, printable
+from redlock._redlock import Operation, Permits, printable
 
 logger = logging.getLogger("redlock")
 
@@ -49,11 +49,9 @@ def extend(route: BaseRoute, resource: Any, lock_value: Any, ttl: Milliseconds) 
     return Operation.extend(route.manager, name, value, ttl)
 
 
-def inspect(route: BaseRoute, names: Sequence[Any], permits: Sequence[Any] = (), *, batch: bool = False) -> Operation:
-    """Return the operation that reads ``names``, and a semaphore's ``permits``: with ``batch``, only by ``MGET``."""
-    lock_names = [_encode_name(route, each) for each in names]
-    permit_names = [_encode_name(route, each) for each in permits]
-    return Operation.inspect(route.manager, lock_names, permit_names, batch)
+def inspect(route: BaseRoute, keys: Sequence[Any], permits: Permits | None = None, *, brief: bool = False) -> Operation:
+    """Return the operation that reads ``keys`` and ``permits``: with ``brief``, only to see whether they are held."""
+    return Operation.inspect(route.manager, [_encode_name(route, each) for each in keys], permits, brief)
 
 
 def _encode_name(route: BaseRoute, resource: Any) -> tuple[Any, bytes]:

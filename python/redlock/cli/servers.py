@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import os
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 from redlock import Redlock
-from redlock._clients.urls import CANNOT_PARSE, find_url_error, split_urls
+from redlock._clients.urls import (
+    CANNOT_PARSE,
+    MAX_SERVERS,
+    MAX_URLS_LENGTH,
+    TOO_MANY_SERVERS,
+    find_url_error,
+    split_urls,
+)
 from redlock._core.checks import find_prefix_error
 
 TYPE_CHECKING = False
@@ -53,7 +61,10 @@ def urls(options: argparse.Namespace) -> list[str]:
 
 def _read_urls_file(path: str) -> list[str]:
     try:
-        data = sys.stdin.buffer.read() if path == STDIN else Path(path).read_bytes()
+        with nullcontext(sys.stdin.buffer) if path == STDIN else Path(path).open("rb") as file:
+            data = file.read(MAX_URLS_LENGTH + 1)
+        if len(data) > MAX_URLS_LENGTH:
+            raise ValueError(f"--urls-file: the file must be at most {MAX_URLS_LENGTH} bytes long")
         found = split_urls(data.decode())
     except OSError as error:
         raise ValueError(f"--urls-file: {error.strerror}") from None  # omit the path, in case a URL was passed
@@ -96,6 +107,8 @@ def validate_urls(given: list[str]) -> list[str]:
     Raises:
         ValueError: a URL is invalid.
     """
+    if len(given) > MAX_SERVERS:
+        raise ValueError(TOO_MANY_SERVERS)
     for number, url in enumerate(given, 1):
         if error := _find_url_error(url):
             raise ValueError(f"server {number} of {len(given)}: {error}")

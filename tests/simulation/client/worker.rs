@@ -239,7 +239,7 @@ impl World {
     fn draw_target(&mut self) -> Target {
         let mut names = resource_names(self.plan.resources);
         if self.plan.is_semaphore {
-            return Target::Any(names);
+            return Target::Any(names.into());
         }
         names.shuffle(&mut self.random);
         if self.plan.readers > 0.0 {

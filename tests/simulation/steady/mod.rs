@@ -433,7 +433,7 @@ impl Client {
         let names: Vec<_> = (0..self.scenario.permits()).map(|permit| format!("r{permit}").into_bytes()).collect();
         let target = match self.scenario.lock {
             Lock::Mutex => Target::All(names),
-            Lock::FullSemaphore | Lock::LargeSemaphore => Target::Any(names),
+            Lock::FullSemaphore | Lock::LargeSemaphore => Target::Any(names.into()),
             Lock::ReadWrite => Target::Side(names.concat(), self.role()),
         };
         Request {

@@ -1,0 +1,91 @@
+"""Each row of docs/reference/limits.md: the limit is accepted, and the error for one more names it."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import itertools
+import re
+from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+
+from redlock import QuorumUnavailable, Redlock
+from redlock.cli import durations, servers
+from support.locks import with_long_timeout
+from support.readers import add_readers
+
+pytestmark = pytest.mark.one_python
+
+URL = "redis://127.0.0.1:1"  # nothing connects to it
+PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text()
+LIMITS = {size: int(limit.replace(",", "")) for size, limit in re.findall(r"^\| (.+?) \| ([\d,]+)", PAGE, re.MULTILINE)}
+READERS = "Readers listed for one lock"
+
+
+def in_memory():
+    return Redlock.from_url("memory://")
+
+
+def read_urls_file(size):
+    with mock.patch("sys.stdin", SimpleNamespace(buffer=io.BytesIO(URL.encode().ljust(size, b"\n")))):
+        return servers._read_urls_file("-")
+
+
+CALLS = {
+    "Duration": lambda size: in_memory().mutex("r", timeout=size),
+    "Duration in the CLI": lambda size: durations.seconds(f"{size}d"),
+    "TTL of a renewed lock, as a plain number": lambda size: in_memory().mutex("r", ttl=size),
+    "TTL of `lock()`": lambda size: Redlock([URL], retry_count=-1).lock("r", size),
+    "Name or value for `lock()`": lambda size: Redlock([URL], retry_count=-1).lock("r" * size, 1000),
+    "Name of a mutex or read-write lock": lambda size: in_memory().rwlock("r" * size),
+    "Name of a semaphore": lambda size: in_memory().semaphore("r" * size, 2),
+    "Names in one mutex": lambda size: in_memory().mutex(list(range(size))),
+    "Permits": lambda size: in_memory().semaphore("r", size),
+    "`owner`": lambda size: in_memory().mutex("r", owner="o" * size),
+    "`prefix`": lambda size: Redlock([URL], prefix="p" * size),
+    "Pattern for `locks()`": lambda size: in_memory().locks("[" * size),
+    "Servers": lambda size: Redlock.from_url(" ".join(f"redis://127.0.0.1:{port + 1}" for port in range(size))),
+    "`min_replicas`": lambda size: Redlock([URL], min_replicas=size),
+    "URL in `from_url()` or the CLI": lambda size: Redlock.from_url(f"{URL}?password=".ljust(size, "p")),
+    "URLs in `from_url()` or `REDLOCK_URLS`": lambda size: Redlock.from_url(URL.ljust(size)),
+    "`--urls-file`": read_urls_file,
+}
+
+
+def test_every_row_is_tested():
+    assert LIMITS.keys() == {*CALLS, READERS}
+
+
+@pytest.mark.parametrize("size", CALLS)
+def test_limit_is_exact_and_named(size):
+    limit = LIMITS[size]
+    CALLS[size](limit)
+    message = "looks like milliseconds" if "plain number" in size else rf"\b{limit}(\b|d)"
+    with pytest.raises((ValueError, argparse.ArgumentTypeError), match=message):
+        CALLS[size](limit + 1)
+
+
+def test_endless_input_is_rejected():
+    with pytest.raises(Warning, match="at most 1000 servers"):
+        Redlock(itertools.repeat(URL))
+    with pytest.raises(ValueError, match="at most 1000 servers"):
+        servers.validate_urls(["not even looked at"] * 100_000)
+
+
+@pytest.mark.linux("/dev/zero")
+def test_endless_urls_file_is_rejected():
+    with pytest.raises(ValueError, match="at most 1048576 bytes"):
+        servers._read_urls_file("/dev/zero")
+
+
+@pytest.mark.slow
+def test_listing_too_many_readers_is_an_error(masters):
+    (server,) = masters(1)
+    dlm = Redlock([with_long_timeout(server).url])
+    add_readers(server, "r", LIMITS[READERS] + 1)
+    with pytest.raises(QuorumUnavailable, match=f"more than {LIMITS[READERS]} readers"):
+        dlm.status("r")
+    assert dlm.locked("r")
