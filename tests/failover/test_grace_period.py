@@ -62,6 +62,18 @@ def test_new_leases_wait_out_grace_period_but_lock_does_not(spawn, caplog, timed
     assert grace_periods(caplog) in ({1} if timed else {0, 1})  # a stalled test may miss the grace period
 
 
+@pytest.mark.slow
+def test_waiter_that_needs_restarted_server_does_not_spin(spawn):
+    occupied, free, restarted = servers = [spawn() for _ in range(3)]
+    dlm = Redlock([server.url for server in servers])
+    warm(dlm, servers)
+    occupied.admin.set("r", "another", px=60_000)
+    restarted.restart()
+    free.admin.config_resetstat()
+    with dlm.mutex("r", timeout=HANG_TIMEOUT):
+        assert free.info("cmdstat_set")["calls"] < 50
+
+
 @pytest.mark.timing
 def test_lock_does_not_wait(server):
     dlm = Redlock([server.url], retry_count=1)
