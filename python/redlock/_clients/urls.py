@@ -4,7 +4,6 @@ import re
 from urllib.parse import unquote
 
 MAX_SERVERS = 1000
-TOO_MANY_SERVERS = f"expected at most {MAX_SERVERS} servers"
 MAX_URLS_LENGTH = 1024 * 1024  # of a text that lists URLs
 _MAX_URL_LENGTH = 16 * 1024
 CANNOT_PARSE = (

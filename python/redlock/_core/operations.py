@@ -7,13 +7,16 @@ Nothing is sent until a route runs the operation. The engine receives each name 
 import logging
 from collections.abc import Sequence
 from typing import Any
+from weakref import WeakValueDictionary
 
 from redlock._core.route import BaseRoute
 from redlock._core.state import UNLOCK_ERROR
 from redlock._core.types import Milliseconds, SupportsUnlock, as_text
-from redlock._redlock import Operation, Permits, printable
+from redlock._redlock import Operation, Permits, encode, printable
 
 logger = logging.getLogger("redlock")
+# The permits in use, by the arguments of `share_permits`. Many programs create a semaphore object for each call.
+_PERMITS: "WeakValueDictionary[tuple[object, ...], Permits]" = WeakValueDictionary()
 
 
 def lock(route: BaseRoute, resource: Any, ttl: Milliseconds) -> Operation:
@@ -52,6 +55,17 @@ def extend(route: BaseRoute, resource: Any, lock_value: Any, ttl: Milliseconds) 
 def inspect(route: BaseRoute, keys: Sequence[Any], permits: Permits | None = None, *, brief: bool = False) -> Operation:
     """Return the operation that reads ``keys`` and ``permits``: with ``brief``, only to see whether they are held."""
     return Operation.inspect(route.manager, [_encode_name(route, each) for each in keys], permits, brief)
+
+
+def share_permits(prefix: bytes, name: object, count: int) -> Permits:
+    """Return a semaphore's permits. The first is the lock ``name`` itself, so a mutex is a one-permit semaphore."""
+    stem = encode("name", name)
+    is_text = isinstance(name, str)
+    identity = (prefix, stem, is_text, count)
+    if permits := _PERMITS.get(identity):
+        return permits
+    names = [stem, *(b"%s::rlpermit:%d" % (stem, number) for number in range(2, count + 1))]
+    return _PERMITS.setdefault(identity, Permits({prefix + each: each.decode() if is_text else each for each in names}))
 
 
 def _encode_name(route: BaseRoute, resource: Any) -> tuple[Any, bytes]:

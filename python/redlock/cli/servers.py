@@ -8,14 +8,7 @@ from contextlib import nullcontext
 from pathlib import Path
 
 from redlock import Redlock
-from redlock._clients.urls import (
-    CANNOT_PARSE,
-    MAX_SERVERS,
-    MAX_URLS_LENGTH,
-    TOO_MANY_SERVERS,
-    find_url_error,
-    split_urls,
-)
+from redlock._clients.urls import CANNOT_PARSE, MAX_SERVERS, MAX_URLS_LENGTH, find_url_error, split_urls
 from redlock._core.checks import find_prefix_error
 
 TYPE_CHECKING = False
@@ -108,7 +101,7 @@ def validate_urls(given: list[str]) -> list[str]:
         ValueError: a URL is invalid.
     """
     if len(given) > MAX_SERVERS:
-        raise ValueError(TOO_MANY_SERVERS)
+        raise ValueError(f"expected at most {MAX_SERVERS} servers, not {len(given)}")
     for number, url in enumerate(given, 1):
         if error := _find_url_error(url):
             raise ValueError(f"server {number} of {len(given)}: {error}")
