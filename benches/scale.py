@@ -17,7 +17,7 @@ MAX_COMMANDS = 5  # times redis-py's
 MAX_COMMAND_TIME = 0.01  # seconds
 # Smaller amounts are noise, and count as this much.
 MIN_CPU = 0.005  # seconds
-MIN_MEMORY = 1_000_000  # bytes
+MIN_MEMORY = 5_000_000  # bytes; a process can reuse about this much without growing
 TIME_LIMIT = 240  # seconds after which no row starts. A row stops at its first timeout.
 
 NATIVE = "threads", "asyncio"

@@ -55,7 +55,7 @@ def test_scale_counts_commands_and_compares_them_with_redis_py():
     [
         ({}, []),
         ({"cpu": 201}, ["CPU"]),
-        ({"memory": 201e6}, ["memory"]),
+        ({"memory": 2010e6}, ["memory"]),
         ({"commands": 501}, ["commands"]),
         ({"longest_command": 0.011}, ["longest command"]),
     ],
@@ -64,7 +64,7 @@ def test_scale_marks_each_missed_bound(monkeypatch, largest, misses):
     monkeypatch.syspath_prepend(WORKER.parents[1])
     scale = pytest.importorskip("benches.scale")  # needs `fork`
     case = scale.Case("title", scale.HOLD, "leases", 10)
-    usual, peer = scale.Cost(1, 1e6, 1, 0), scale.Cost(0, 0, 100, 0)
-    costs = [usual, scale.Cost(10, 10e6, 10, 0), scale.Cost(200, 200e6, 500, 0.01)._replace(**largest)]
+    usual, peer = scale.Cost(1, 10e6, 1, 0), scale.Cost(0, 0, 100, 0)
+    costs = [usual, scale.Cost(10, 100e6, 10, 0), scale.Cost(200, 2000e6, 500, 0.01)._replace(**largest)]
     assert scale.judge(case, costs, peer)[1] == misses
     assert scale.judge(case, [usual, "failed"], peer)[1] == ["size 100: failed"]
