@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import importlib.util
 import threading
+import time
 
 import pytest
 
 from redlock import Redlock
+from redlock._core.process import Workers
 from redlock.testing import MemoryServers
 from support import programs
 from support.clients import custom_client
@@ -17,6 +19,7 @@ from support.servers import wait_until
 THREADS = 32
 LEASES = 100
 TTL = 600  # seconds
+SLOW_REPLY = 0.6  # seconds
 PATCHES = {
     "gevent": "from gevent import monkey; monkey.patch_all()",
     "eventlet": "import eventlet; eventlet.monkey_patch()",
@@ -74,11 +77,16 @@ def test_hung_client_uses_bounded_threads_and_stalls_no_other(masters, client):
     wait_until(lambda: not any(each.is_alive() for each in gate.threads - {threading.current_thread()}))
 
 
-def test_renewals_do_not_queue_for_a_failing_minority():
+@pytest.mark.parametrize("fault", ["failing", "slow"])
+def test_renewals_do_not_queue_for_a_minority(fault):
     servers = MemoryServers(3)
     dlm = Redlock(servers)
     leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(LEASES)]
-    servers[0].fail()
+    if fault == "failing":
+        servers[0].fail()
+    else:
+        run_script = servers[0].eval
+        servers[0].eval = lambda *arguments: time.sleep(SLOW_REPLY) or run_script(*arguments)
     busy = Gate(servers[1])
     make_due(leases[:THREADS])
     wait_until(lambda: len(busy.threads) == THREADS, HANG_TIMEOUT)
@@ -87,6 +95,7 @@ def test_renewals_do_not_queue_for_a_failing_minority():
     make_due([other])
     wait_for_renewal([other])  # so the other renewals are queued
 
+    vars(servers[0]).pop("eval", None)
     hung = Gate(servers[0])
     busy.opened.set()
     wait_until(lambda: sum(lease.remaining > TTL / 2 for lease in leases) >= LEASES - THREADS, HANG_TIMEOUT / 2)
@@ -112,6 +121,30 @@ def test_unconfirmed_releases_use_bounded_threads_and_delay_no_renewal():
     gate.opened.set()
     wait_until(lambda: server.scan()[1] == [b"r0"], HANG_TIMEOUT)
     kept.release()
+
+
+def test_unconfirmed_releases_do_not_queue_for_a_dead_minority():
+    servers = MemoryServers(3)
+    dlm = Redlock(servers)
+    servers[2].fail()
+    leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(LEASES)]
+    servers[0].fail()
+    release(leases)
+    servers[0].recover()
+    wait_until(lambda: not servers[0].scan()[1], HANG_TIMEOUT, what="the retries")
+
+
+def test_pool_recovers_after_threads_could_not_be_started(monkeypatch):
+    def cannot_start(*_):
+        raise RuntimeError("can't start new thread")
+
+    workers, done = Workers("test"), []
+    with monkeypatch.context() as patch:
+        patch.setattr("redlock._core.process.start_thread", cannot_start)
+        for _ in range(THREADS):
+            workers.submit("%r", None, lambda: done.append(None), may_block=False)
+    workers.submit("%r", None, lambda: done.append(None), may_block=False)
+    wait_until(lambda: len(done) == THREADS + 1, HANG_TIMEOUT)
 
 
 def test_slow_on_lost_delays_no_renewal_and_no_other_callback():

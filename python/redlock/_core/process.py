@@ -104,6 +104,8 @@ class Workers:
             except RuntimeError:
                 if may_block:
                     self._work()
+                else:
+                    self._vacancies.append(None)
 
     def _work(self) -> None:
         with contextlib.suppress(IndexError):
