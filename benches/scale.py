@@ -72,7 +72,7 @@ CASES = [
     Case("write lock", HOLD, "leases", 10, NOT_CUSTOM, Shape("write")),
     Case("skip_if_locked", SKIP, "leases", 10),
     Case("owned()", OWNED, "leases", 10),
-    Case("renewal", RENEW, "leases", 15),
+    Case("renewal", RENEW, "leases", 10),
     Case("waiting for a mutex", WAIT, "waiters", 2, has_peer=True),  # redis-py's polling stalls with many more
     Case("waiting in a long queue", WAIT, "waiters", 10, NATIVE),
     Case("waiting for a semaphore", WAIT, "waiters", 2, shape=Shape("semaphore", permits=10)),
