@@ -1,5 +1,5 @@
-//! Detects that a master restarted or failed over, by comparing each [identity](super::identity) that a server reports
-//! with the previous one.
+//! Detects that a master restarted or failed over, by comparing each identity that a server reports with the
+//! previous one.
 //!
 //! Either event begins a new *incarnation* of the master, whose holders then check their leases. A recent one also
 //! starts the [`GRACE_PERIOD`] and, with the restart guard, any one starts a [quarantine](super::quarantine).
