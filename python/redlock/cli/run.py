@@ -10,6 +10,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
+from redlock._core.exceptions import describe_loss
 from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
@@ -288,8 +289,8 @@ def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_e
     """Report how the child exited. Return its exit code, or ``LOST`` after a loss or ``--max-hold``."""
     name = options.name
     reason = lease.lost.reason or "unavailable"
-    cause = "in a restart or failover" if lease._state.was_lost_in_restart else f"({reason})"
-    loss = f"{printable(name)}: the lock was lost {cause}"
+    cause = describe_loss(reason, lease._state.loss_cause, options.max_hold)
+    loss = f"{printable(name)}: the lock was lost ({reason}): {cause}"
     if child_exit is None:
         out.error("lost", f"{loss}; the command was not started", name=name, reason=reason)
         return LOST

@@ -80,7 +80,7 @@ impl Renewal {
 impl Drop for Renewal {
     fn drop(&mut self) {
         if self.is_active {
-            self.lease.lose(Reason::Unavailable);
+            self.lease.expire(Reason::Unavailable);
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::engine::repair;
 use crate::engine::shared_lease::SharedLease;
 use crate::engine::{Masters, Session};
 use crate::host::driver::job::{Job, JobKind, SessionSource};
+use crate::lease::Cause;
 use crate::quorum::Ownership;
 use crate::runtime::HostWaker;
 use crate::sync::TaskCounter;
@@ -208,5 +209,5 @@ impl DriverSession {
 async fn release_at_exit(masters: &Masters, lease: &SharedLease) {
     lease.begin_release(masters.handle().now());
     release(masters, lease.lock_state(), Subject::Lock).await;
-    lease.with(|state| state.end_release(masters.handle().now(), Ownership::Unknown));
+    lease.with(|state| state.end_release(masters.handle().now(), Ownership::Unknown, Cause::MissingKey));
 }

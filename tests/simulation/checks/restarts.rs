@@ -10,6 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use redlock::engine::request::Retry;
+use redlock::lease::Cause;
 use redlock::timing::GRACE_PERIOD;
 
 use crate::simulation::checks::Violation;
@@ -110,7 +111,7 @@ impl World {
 
     /// Schedules the checks that a restored key is removed after its release, or else expires.
     pub fn schedule_removal_of_restored_key(&mut self, op: usize) {
-        if self.history.leases[&op].lease.with(|state| state.was_lost_in_restart()) {
+        if self.history.leases[&op].lease.with(|state| state.cause()) == Some(Cause::Restart) {
             self.schedule_in(self.plan.time_to_repair(), Event::CheckRestoredKeyRemoved { op });
             self.schedule_expiry_of_restored_key(op);
         }
