@@ -4,7 +4,8 @@
 //!    [new incarnation](crate::master::restarts). The leases are then renewed immediately.
 //! 2. **Restore.** If no quorum has the lock, the lease is reported lost, because another client may have come and gone.
 //!    If only restarted masters lack the lock, they are backfilled with the same value. The renewal task then keeps the
-//!    lock for as long as a `with` block is open, and the lease's release removes it as usual.
+//!    lock while a `with` block is open, but for only one TTL once the
+//!    [holder was told](crate::lease::Lease::record_holder_told). The lease's release removes the lock as usual.
 //! 3. **Pause.** In the meantime, other calls wait for the [grace period](crate::timing::GRACE_PERIOD) to end.
 //!
 //! Source: the grace period of an NFS server, in section 9.6.2 of RFC 7530.

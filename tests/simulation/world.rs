@@ -78,6 +78,8 @@ pub enum Event {
     Extend { worker: usize, op: usize },
     /// Another thread or task of a holder calls `owned()`.
     CallOwned { worker: usize, op: usize },
+    /// A holder learns that its lease was lost.
+    TellHolder { worker: usize, op: usize },
     /// The driver of a client continues.
     RunDriver { client: usize },
     /// By now, a release must have reached every master that has been reachable for a while.
@@ -471,6 +473,7 @@ impl World {
         | Event::Retry { worker, .. }
         | Event::Extend { worker, .. }
         | Event::CallOwned { worker, .. }
+        | Event::TellHolder { worker, .. }
         | Event::CheckExpiry { worker, .. } = event
             && self.is_paused(self.workers[worker].client)
         {
@@ -500,6 +503,7 @@ impl World {
             Event::ExpireKey { master, resource } => self.expire_key(master, &resource),
             Event::Extend { worker, op } => self.extend_if_holding(worker, op),
             Event::CallOwned { worker, op } => self.begin_ownership_check(worker, op),
+            Event::TellHolder { worker, op } => self.tell_holder(worker, op),
             Event::RunDriver { client } => self.run_driver(client),
             Event::CheckReleaseResent { lock_value } => self.check_release_resent(&lock_value),
             Event::CheckBackfill { op, misses } => self.check_backfill(op, misses),

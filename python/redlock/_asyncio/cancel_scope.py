@@ -1,6 +1,7 @@
 """Cancellation of an ``async with`` block whose lease is lost."""
 
 import asyncio
+from collections.abc import Callable
 from typing import Any, cast
 
 
@@ -17,14 +18,18 @@ class CancelScope:
         self.task: asyncio.Task[Any] = task
         # Tasks count their cancellation requests since Python 3.11.
         self._earlier_requests = task.cancelling() if hasattr(task, "cancelling") else 0
-        self._is_cancelled = False
+        self._on_task_done: Callable[[object], None] | None = None  # set once the task is canceled
         self.depth = 0
 
-    def cancel(self) -> None:
-        """Cancel the block's task. Later calls do nothing."""
-        if not self._is_cancelled:
-            self._is_cancelled = True
-            self.task.cancel()
+    def cancel(self, on_task_done: Callable[[], None]) -> None:
+        """Cancel the block's task, unless that has been done or the task has finished.
+
+        Args:
+            on_task_done: Called if the canceled task ends while the block is still open, as in an exit stack.
+        """
+        if not self._on_task_done and self.task.cancel():
+            self._on_task_done = lambda _: on_task_done()
+            self.task.add_done_callback(self._on_task_done)
 
     def uncancel(self, error: BaseException | None) -> bool:
         """Undo this scope's cancellation, if any, after the block exited with ``error``.
@@ -32,8 +37,9 @@ class CancelScope:
         Returns:
             Whether the block exited because of this cancellation alone, with no other cancellation pending.
         """
-        if not self._is_cancelled:
+        if not self._on_task_done:
             return False
+        self.task.remove_done_callback(self._on_task_done)
         pending_requests = 0
         if hasattr(self.task, "uncancel"):
             pending_requests = self.task.uncancel()

@@ -17,12 +17,15 @@ class BaseLoss(Generic[Wait]):
         self._wait_for_end = wait_for_end
 
     def __repr__(self) -> str:
-        return f"<{type(self).__name__} of {short_repr(self._lease.name)}: {self.reason or 'not lost'}>"
+        return f"<{type(self).__name__} of {short_repr(self._lease.name)}: {self._lease._loss_reason() or 'not lost'}>"
 
     @property
     def reason(self) -> Reason | None:
         """Why the lease was lost (see :attr:`LockLost.reason`), or ``None`` if it has not been lost."""
-        return self._lease._loss_reason()
+        reason = self._lease._loss_reason()
+        if reason:
+            self._lease._on_holder_told()
+        return reason
 
     def is_set(self) -> bool:
         """Return whether the lease is lost. A lease that was released in time does not count as lost."""

@@ -4,6 +4,7 @@
 //!
 //! - The restart is the only fault. The holder is running, and can reach the masters before its lease expires.
 //! - The lease is renewed. Outside a `with` block, or with `max_hold`, it keeps others out only until its deadline.
+//!   Once the holder was told of the loss, it keeps them out for one more TTL.
 //! - No caller that ignores the grace period got a key during that period. Such a caller uses `lock()`, or its process
 //!   had not used the master before the restart.
 
@@ -30,6 +31,8 @@ pub struct Restarts {
     protected: BTreeSet<usize>,
     /// By master, the clients that had not used it before its latest restart.
     strangers: BTreeMap<usize, BTreeSet<usize>>,
+    /// When each holder that stays in its block was told of its loss.
+    told_at: BTreeMap<usize, Nanos>,
     /// Set by the first fault that is not an empty restart.
     has_other_fault: bool,
 }
@@ -83,13 +86,15 @@ impl World {
 
     /// Checks that `op` has not acquired a lock while the holder of a renewed lease is still working.
     pub fn check_no_rival(&mut self, op: usize) {
-        let Restarts { protected, has_other_fault, .. } = &self.history.restarts;
+        let Restarts { protected, told_at, has_other_fault, .. } = &self.history.restarts;
         let call = &self.history.ops[op];
         let excludes_call = |&holder: &usize| {
             let (other, record) = (&self.history.ops[holder], &self.history.leases[&holder]);
             let is_shared = other.resources.iter().any(|resource| call.resources.contains(resource));
-            let has_no_deadline = is_in_block(holder) && record.max_hold_at.is_none();
-            let is_working = has_no_deadline || self.local_time(record.client) < record.expires_at();
+            // Limit (guarantees.md): clocks may drift, which shortens the last TTL.
+            let has_time = told_at.get(&holder).is_none_or(|at| self.now() < at + other.ttl_ms * MS * 97 / 100);
+            let is_kept_by_block = is_in_block(holder) && record.max_hold_at.is_none() && has_time;
+            let is_working = is_kept_by_block || self.local_time(record.client) < record.expires_at();
             is_shared && is_working && !(other.is_reader() && call.is_reader())
         };
         if !has_other_fault && let Some(holder) = protected.iter().copied().find(excludes_call) {
@@ -107,6 +112,19 @@ impl World {
         if !is_in_block(op) {
             self.schedule_expiry_of_restored_key(op);
         }
+    }
+
+    /// Records that the holder of `op` has learned of its loss. Returns by when a restored key must have expired,
+    /// despite the open block.
+    ///
+    /// Limit (guarantee 4): as with `max_hold`, the TTL of a delayed extension starts when its master executes it.
+    pub fn record_holder_told(&mut self, op: usize) -> Nanos {
+        let due = self.now() + self.plan.extension_bound(self.plan.longest_ttl_ms()) + self.longest_key_lifetime();
+        if self.history.leases[&op].lease.with(|state| state.is_restoring()) {
+            self.history.restarts.told_at.insert(op, self.now());
+            self.schedule(due, Event::CheckRestoredKeyExpired { op });
+        }
+        due
     }
 
     /// Schedules the checks that a restored key is removed after its release, or else expires.

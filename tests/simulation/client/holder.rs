@@ -15,7 +15,7 @@ use redlock::lock_state::LockState;
 use tokio::sync::oneshot;
 
 use crate::simulation::checks::leases::ExtensionRecord;
-use crate::simulation::client::driver::drift_ms;
+use crate::simulation::client::driver::{drift_ms, is_in_block};
 use crate::simulation::client::worker::Activity;
 use crate::simulation::faults::{Fault, ViolatedAssumption};
 use crate::simulation::plan::{Sharing, chance, log_uniform};
@@ -37,6 +37,8 @@ pub struct Hold {
     is_release_due: bool,
     /// When the holder next checks for expiry. `None` once the holder has seen the lock expire.
     expiry_check_at: Option<Nanos>,
+    /// Until when a holder that was told of its loss stays in its block without working.
+    idles_until: Nanos,
 }
 
 /// An explicit extension in progress. A lock has at most one.
@@ -90,6 +92,7 @@ impl World {
             extender,
             is_release_due: false,
             expiry_check_at: Some(Nanos::MAX),
+            idles_until: 0,
         };
         let expires_at = hold.lease.with(|state| state.expires_at());
         self.schedule_expiry_check(worker, &mut hold, expires_at);
@@ -138,9 +141,16 @@ impl World {
     }
 
     /// Lets some holders stop just as their lock is being restored. A master may freeze at that moment, and so execute
-    /// the restoring `SET` after the release.
+    /// the restoring `SET` after the release. Some other holders learn of the loss, but stay in their block.
     pub fn react_to_loss(&mut self, op: usize) {
-        if !self.is_protected(op) || !self.random.random_bool(0.3) {
+        if !self.is_protected(op) {
+            return;
+        }
+        if !self.random.random_bool(0.3) {
+            if is_in_block(op) && self.random.random_bool(0.3) {
+                let delay = self.random.random_range(0..self.plan.ttl_ms * MS / 2);
+                self.schedule_in(delay, Event::TellHolder { worker: self.history.ops[op].worker, op });
+            }
             return;
         }
         let mut max_delay = self.plan.round_trips(1);
@@ -155,6 +165,14 @@ impl World {
         }
         let delay = self.random.random_range(0..max_delay);
         self.schedule_in(delay, Event::Step { worker: self.history.ops[op].worker });
+    }
+
+    /// Lets a holder learn of its loss. Its block then stays open for longer than its restored key may last.
+    pub fn tell_holder(&mut self, worker: usize, op: usize) {
+        let Some(mut hold) = self.take_hold(worker, op) else { return };
+        hold.lease.with(|state| state.record_holder_told(self.local_time(self.workers[worker].client)));
+        hold.idles_until = self.record_holder_told(op) + SECOND;
+        self.workers[worker].activity = Activity::Holding(hold);
     }
 
     /// Makes the holder check by `expires_at` whether its lock has expired.
@@ -195,6 +213,11 @@ impl World {
 
     /// Releases the lock after the work is done, or leaves that to the driver.
     pub fn finish_work(&mut self, worker: usize, mut hold: Hold) {
+        if self.now() < hold.idles_until {
+            self.schedule(hold.idles_until, Event::Step { worker });
+            self.workers[worker].activity = Activity::Holding(hold);
+            return;
+        }
         if hold.expiry_check_at.is_some() {
             self.check_expiry_noticed(hold.op);
         }
