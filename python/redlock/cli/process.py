@@ -1,8 +1,9 @@
-"""Child process management for ``redlock run``: signals, terminal control, and cleanup if this process is killed."""
+"""Child process management for ``redlock run``: signals, process groups, and cleanup if this process is killed."""
 
 from __future__ import annotations
 
 import contextlib
+import enum
 import errno
 import os
 import select
@@ -13,6 +14,7 @@ import time
 from math import inf
 
 from redlock._redlock import finish, now
+from redlock.cli.terminal import InterruptListener, Terminal
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -72,17 +74,21 @@ class Signals:
     def _handle_signal(self, number: int, _frame: FrameType | None) -> None:
         if self._is_interruptible and number in _TERMINATING:
             raise KeyboardInterrupt(number)
+        if self._is_interruptible and number == signal.SIGCHLD:
+            _reap_orphans()
 
     def call_interruptibly(self, work: Callable[[], T]) -> T:
         """Call ``work``, letting terminating signals interrupt the call.
 
-        SIGTSTP suspends this process as usual during the call, because there is no child process yet.
+        There is no child process yet, so SIGTSTP suspends this process as usual during the call. Orphans are reaped,
+        which is the duty of a container's PID 1.
 
         Raises:
             KeyboardInterrupt: a terminating signal arrived. The argument is the signal number.
         """
         self._is_interruptible = True
         try:
+            _reap_orphans()
             return work()
         finally:
             self._is_interruptible = False
@@ -101,6 +107,12 @@ class Signals:
         except BlockingIOError:
             return []
         return [number for number in numbers if number != 0]  # 0 comes from `wake`
+
+
+def _reap_orphans() -> None:
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
 
 
 @contextlib.contextmanager
@@ -148,52 +160,15 @@ def exit_by_signal(number: int) -> None:
     signal.raise_signal(number)
 
 
-class Terminal:
-    """The controlling terminal, which is handed to the child process unless other programs in the job need it.
+class Ending(enum.Enum):
+    """How the child process exited, which decides what happens to the rest of its group."""
 
-    With the terminal, the child can prompt for passwords. In a pipeline or script, the child instead runs in its own
-    session, and this process forwards Ctrl-C.
-
-    Attributes:
-        can_lend: whether the child can be given the terminal, either now or when `fg` brings the job to the foreground.
-        is_used_by_shell: whether the child must not read from the terminal, because typed input is meant for the shell.
-            Job control cannot enforce that for a child in its own session.
-    """
-
-    def __init__(self) -> None:
-        self.can_lend: bool = False
-        self.is_used_by_shell: bool = False
-        with contextlib.suppress(OSError):  # stdin is not this session's controlling terminal
-            if os.isatty(0):
-                in_background = os.tcgetpgrp(0) != os.getpgrp()
-                is_job_leader = os.getpgrp() == os.getpid()
-                self.can_lend = os.isatty(1) and is_job_leader
-                self.is_used_by_shell = in_background and not self.can_lend
-        if self.can_lend:
-            signal.signal(signal.SIGTTOU, signal.SIG_IGN)  # otherwise `reclaim` would stop this process
-
-    def lend(self, group: int) -> bool:
-        """Make ``group`` the foreground process group, if this process is currently in the foreground.
-
-        Returns:
-            Whether ``group`` is now in the foreground.
-        """
-        return self._transfer(os.getpgrp(), group)
-
-    def reclaim(self, group: int) -> None:
-        """Return the terminal to this process, if ``group`` is currently in the foreground."""
-        self._transfer(group, os.getpgrp())
-
-    def _transfer(self, from_group: int, to_group: int) -> bool:
-        """Put ``to_group`` in the foreground if ``from_group`` is there, and return whether ``to_group`` now is."""
-        if not self.can_lend:
-            return False
-        try:
-            if os.tcgetpgrp(0) == from_group:
-                os.tcsetpgrp(0, to_group)
-            return os.tcgetpgrp(0) == to_group
-        except OSError:  # the terminal was closed
-            return False
+    FINISHED = enum.auto()
+    """By its own choice. Any other processes were meant to outlive the child."""
+    STOPPED = enum.auto()
+    """After someone asked the whole group to stop. That person or supervisor can escalate."""
+    CRASHED = enum.auto()
+    """Through any other signal. Nothing has told the other processes, or will."""
 
 
 class Child:
@@ -204,7 +179,7 @@ class Child:
         is_stopped: set when the child is suspended, and cleared by :meth:`resume`. This process must then suspend
             itself too, by calling :meth:`suspend_parent` before :meth:`resume`.
         exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
-        is_terminating: set when the group was told to terminate, or a signal killed the child or made it fail.
+        ending: how the child exited. Set together with ``exit_code``.
 
     Args:
         argv: the program and its arguments.
@@ -219,8 +194,9 @@ class Child:
         self._terminal = terminal
         self.is_stopped: bool = False
         self.exit_code: int | None = None
-        self.is_terminating: bool = False
-        self._was_interrupted = False  # set once a signal was forwarded that the child may trap and survive
+        self.ending: Ending | None = None
+        self._group_signals: set[int] = set()  # the signals that others sent to the whole group
+        self._listener: InterruptListener | None = None
         # On Linux, adopt the child's orphans. If init did not reap them, the group would never be empty.
         with contextlib.suppress(ImportError, OSError, AttributeError):
             import ctypes  # noqa: PLC0415 - only `redlock run` needs it
@@ -233,15 +209,20 @@ class Child:
                 raise
             # The file may be a script without a `#!` line, which only a shell can run.
             self.group = _spawn(["/bin/sh", "-c", 'exec "$0" "$@"', *argv], environment, terminal)
+        if terminal.can_lend:
+            with contextlib.suppress(OSError):  # the child has left its group, or no process can be started
+                self._listener = InterruptListener(self.group)
         terminal.lend(self.group)
 
     def send_signal(self, number: int) -> None:
         """Send a signal to the child's whole process group."""
         signal_group(self.group, number)
 
-    def has_survivors(self) -> bool:
-        """Return whether the group is terminating, but not empty yet. A script can exit long before its job."""
-        return self.is_terminating and group_exists(self.group)
+    def stop_listening(self) -> None:
+        """Record whether the terminal has interrupted the group. From then on, the group has only the job's processes."""
+        listener, self._listener = self._listener, None
+        if listener and listener.finish():
+            self._group_signals.add(signal.SIGINT)
 
     def belongs_to_another_user(self) -> bool:
         """Return whether the whole group runs as another user, as under sudo, and so cannot be signaled."""
@@ -265,8 +246,7 @@ class Child:
         elif number == signal.SIGINT and self.exit_code is not None:
             terminate(self.group, inf)  # a second Ctrl-C: a script's background processes ignore SIGINT
         elif number != signal.SIGCHLD:
-            self.is_terminating |= number == signal.SIGTERM
-            self._was_interrupted |= number in {signal.SIGHUP, signal.SIGINT, signal.SIGQUIT}
+            self._group_signals.add(number)
             self.send_signal(number)
 
     def reap(self) -> None:
@@ -280,8 +260,9 @@ class Child:
                     self._handle_stop(os.WSTOPSIG(status))  # the child's survivors may need the terminal too
                 elif pid == self.group:
                     self.exit_code = os.waitstatus_to_exitcode(status)
-                    self.is_terminating |= self.exit_code < 0 or (self._was_interrupted and self.exit_code > 0)
                     self._terminal.reclaim(self.group)
+                    self.stop_listening()
+                    self.ending = _classify_exit(self.exit_code, self._group_signals)
 
     def _handle_stop(self, number: int) -> None:
         # `fg` gives the terminal to this process without sending a signal if the job is already running, so hand the
@@ -307,8 +288,18 @@ class Child:
     def resume(self) -> None:
         """Resume the stopped child."""
         self.is_stopped = False
-        self._terminal.lend(self.group)
+        if self.exit_code is None:  # after that, Ctrl-C must reach this process
+            self._terminal.lend(self.group)
         self.send_signal(signal.SIGCONT)
+
+
+def _classify_exit(code: int, group_signals: set[int]) -> Ending:
+    """Return how a child exited. A child that succeeds after SIGINT, SIGQUIT or SIGHUP has survived that signal."""
+    if signal.SIGTERM in group_signals or (code != 0 and group_signals & {signal.SIGINT, signal.SIGQUIT}):
+        return Ending.STOPPED
+    if code < 0 or (code != 0 and signal.SIGHUP in group_signals):
+        return Ending.CRASHED
+    return Ending.FINISHED
 
 
 def _spawn(argv: list[str], environment: dict[str, str], terminal: Terminal) -> int:

@@ -6,8 +6,7 @@ import os
 import signal
 from contextlib import suppress
 from datetime import timedelta
-from math import inf
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._core.exceptions import describe_loss
@@ -15,8 +14,10 @@ from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, shell_exit_code
-from redlock.cli.process import POLL_INTERVAL, Child, Signals, Terminal, running_watchdog, terminate
+from redlock.cli.process import Child, Signals, running_watchdog
 from redlock.cli.status import describe_holder
+from redlock.cli.supervisor import Exit, Supervisor
+from redlock.cli.terminal import Terminal
 
 if TYPE_CHECKING:
     import argparse
@@ -32,21 +33,6 @@ NOT_FOUND = 127
 
 # A lease is reported lost up to 6% of its TTL before `max_hold` elapses: 1% for drift and 5% as notice (src/lease.rs).
 _EARLY_LOSS = 0.07
-# Seconds after --max-hold at which the watchdog terminates the child, in case this process is stopped.
-_WATCHDOG_DELAY = 0.5
-_KILL_TIMEOUT = 0.5  # seconds that the release waits for SIGKILL to take effect
-
-
-class _Exit(NamedTuple):
-    """How the child process exited.
-
-    Attributes:
-        code: the exit code, or -n if signal n terminated the child.
-        cause: why ``redlock run`` terminated the child, if it did. A lease that is about to expire counts as lost.
-    """
-
-    code: int
-    cause: Literal["lost", "max-hold"] | None
 
 
 def run(options: argparse.Namespace) -> int:
@@ -73,6 +59,7 @@ def run(options: argparse.Namespace) -> int:
             return _report_not_acquired(out, manager, options, error)
 
         # After a restart of Redis, only a block keeps others out until the job has stopped.
+        lease._is_supervised = True
         child_exit = None
         with suppress(LockLost), lease:  # the exit code reports the loss
             child_exit = _run_child(out, lease, options, signals, watchdog)
@@ -192,7 +179,7 @@ def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namesp
     return OUTAGE
 
 
-def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog) -> _Exit:
+def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog) -> Exit:
     """Start the child process, and supervise it until it exits."""
     try:
         child = Child(options.command, _child_environment(lease, options), Terminal())
@@ -200,77 +187,10 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
         out.error("cannot-run", f"{printable(options.command[0])}: {error.strerror}", name=options.name)
         raise SystemExit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE) from None
     try:
-        return _supervise(out, child, lease, options, signals, watchdog)
-    finally:
-        if child.exit_code is None or child.has_survivors():
-            child.send_signal(signal.SIGKILL)
-
-
-def _supervise(
-    out: Output, child: Child, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog
-) -> _Exit:
-    """Wait for the child and its survivors to exit, terminating them if the lease is lost or ``--max-hold`` elapses."""
-    stop_at = inf if options.max_hold is None else now() - lease._state.age + options.max_hold
-    notice = min(options.kill_after, lease._state.ttl / 4)  # in an outage, SIGKILL then precedes the expiry
-    kill_at = inf  # set once the child has been told to terminate
-    announce_at = inf  # when to explain the wait for the survivors
-    is_lost = False
-    while child.exit_code is None or (child.has_survivors() and now() < kill_at + _KILL_TIMEOUT):
-        if kill_at == inf:
-            if child.is_stopped:
-                watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
-                child.suspend_parent()
-            is_lost = (lease.remaining <= notice and now() < stop_at) or lease.lost.is_set()
-            if is_lost or now() >= stop_at:
-                # After a pause, a full --kill-after from now would outlast a lease that is still held.
-                kill_at = (now() if is_lost else stop_at) + options.kill_after
-                _begin_termination(out, child, options, watchdog, kill_at)
-            else:
-                watchdog.watch(child.group, min(now() + lease.remaining, stop_at + _WATCHDOG_DELAY))
-
-        if now() >= kill_at:
-            child.send_signal(signal.SIGKILL)
-        if child.is_stopped:  # resume the child only after checking the lease
-            child.resume()
-        if now() >= announce_at and kill_at == inf:
-            name = printable(options.name)
-            out.info(f"{name}: the command has exited; holding the lock until its other processes have too")
-            announce_at = inf
-
-        timeout = _time_until_next_check(lease.remaining - notice, stop_at, kill_at)
-        for number in signals.wait(timeout if child.exit_code is None else POLL_INTERVAL):
-            child.forward_signal(number)
-        announce_at = now() + 1 if child.exit_code is None else announce_at
-        child.reap()
-        child.is_terminating |= kill_at < inf or now() >= stop_at + _WATCHDOG_DELAY  # by this process or the watchdog
-
-    if kill_at == inf and now() < stop_at + _WATCHDOG_DELAY:
-        return _Exit(child.exit_code, cause=None)
-    _warn_if_unkillable(out, child, options.name)
-    return _Exit(child.exit_code, cause="lost" if is_lost else "max-hold")
-
-
-def _begin_termination(
-    out: Output, child: Child, options: argparse.Namespace, watchdog: Watchdog, kill_at: float
-) -> None:
-    """Tell the child to terminate. The caller must kill the child at ``kill_at``."""
-    terminate(child.group, options.kill_after)
-    watchdog.watch(child.group, kill_at + 1)  # in case this process is stopped before then
-    _warn_if_unkillable(out, child, options.name)
-
-
-def _time_until_next_check(remaining: float, stop_at: float, kill_at: float) -> float:
-    """Return the seconds until the watchdog needs a new deadline, or until the child must be terminated or killed."""
-    if kill_at < inf:
-        return max(POLL_INTERVAL, kill_at - now())
-    return max(min(remaining / 4, stop_at - now()), 0.01)
-
-
-def _warn_if_unkillable(out: Output, child: Child, name: str) -> None:
-    if child.belongs_to_another_user():
-        name = printable(name)
-        advice = "use `sudo --preserve-env=REDLOCK_PREFIX redlock run --urls-file FILE`"
-        out.warn(f"{name}: another user's processes are still running without the lock; {advice}", label="error")
+        return Supervisor(out, child, lease, options, watchdog).wait(signals)
+    except BaseException:
+        child.send_signal(signal.SIGKILL)
+        raise
 
 
 def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
@@ -285,7 +205,7 @@ def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, s
     return environment
 
 
-def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_exit: _Exit | None) -> int:
+def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_exit: Exit | None) -> int:
     """Report how the child exited. Return its exit code, or ``LOST`` after a loss or ``--max-hold``."""
     name = options.name
     reason = lease.lost.reason or "unavailable"

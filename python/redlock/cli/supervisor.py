@@ -1,0 +1,154 @@
+"""Decides how long ``redlock run`` waits for its job, and when the job is terminated."""
+
+from __future__ import annotations
+
+import enum
+import signal
+from math import inf
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from redlock._redlock import now, printable
+from redlock.cli.process import POLL_INTERVAL, Ending, group_exists, terminate
+
+if TYPE_CHECKING:
+    import argparse
+
+    from redlock import Lease
+    from redlock.cli.output import Output
+    from redlock.cli.process import Child, Signals, Watchdog
+
+# Seconds after --max-hold at which the watchdog terminates the child, in case this process is stopped.
+_WATCHDOG_DELAY = 0.5
+_KILL_TIMEOUT = 0.5  # seconds that the release waits for SIGKILL to take effect
+_ANNOUNCE_DELAY = 1.0  # seconds after which a wait for the rest of the group is explained
+
+Cause = Literal["lost", "max-hold"]
+
+
+class Exit(NamedTuple):
+    """How the child process exited.
+
+    Attributes:
+        code: the exit code, or -n if signal n terminated the child.
+        cause: why ``redlock run`` terminated the job, if it did. A lease that is about to expire counts as lost.
+    """
+
+    code: int
+    cause: Cause | None
+
+
+class _Phase(enum.Enum):
+    """The phase of a job, which only advances in declaration order."""
+
+    RUNNING = enum.auto()
+    """The child has not exited."""
+    DRAINING = enum.auto()
+    """The child has exited after a request to stop. The rest of its group gets as long as it needs."""
+    TERMINATING = enum.auto()
+    """The group was sent SIGTERM, and has ``--kill-after`` to exit."""
+    KILLING = enum.auto()
+    """The group was sent SIGKILL."""
+
+
+class Supervisor:
+    """Waits for a child and the rest of its group. Terminates them after a crash, a loss, or ``--max-hold``."""
+
+    def __init__(
+        self, out: Output, child: Child, lease: Lease, options: argparse.Namespace, watchdog: Watchdog
+    ) -> None:
+        self._out = out
+        self._child = child
+        self._lease = lease
+        self._watchdog = watchdog
+        self._name = printable(options.name)
+        self._kill_after: float = options.kill_after
+        self._max_hold_at: float = inf if options.max_hold is None else now() - lease._state.age + options.max_hold
+        self._notice = min(self._kill_after, lease._state.ttl / 4)  # in an outage, SIGKILL then precedes the expiry
+        self._phase = _Phase.RUNNING
+        self._due_at: float | None = None  # when the phase takes its next step, if it has one
+        self._cause: Cause | None = None
+
+    def wait(self, signals: Signals) -> Exit:
+        """Forward signals to the job until it no longer needs the lock."""
+        child = self._child
+        while child.exit_code is None or self._has_survivors():
+            if self._phase in {_Phase.RUNNING, _Phase.DRAINING}:
+                self._check_lease()
+            self._advance()
+            if child.is_stopped:  # resume the child only after checking the lease
+                child.resume()
+            for number in signals.wait(self._time_until_next_check()):
+                child.forward_signal(number)
+            child.reap()
+
+        if self._phase in {_Phase.TERMINATING, _Phase.KILLING}:
+            self._warn_if_unkillable()
+        elif self._has_watchdog_fired():
+            self._cause = "max-hold"
+        return Exit(child.exit_code, self._cause)
+
+    def _has_survivors(self) -> bool:
+        """Return whether the job goes on after the child's exit. A script can exit long before its workers."""
+        if self._phase is _Phase.RUNNING and self._child.ending is Ending.FINISHED and not self._has_watchdog_fired():
+            return False
+        if self._phase is _Phase.KILLING and self._is_due():
+            return False
+        return group_exists(self._child.group)
+
+    def _has_watchdog_fired(self) -> bool:
+        return now() >= self._max_hold_at + _WATCHDOG_DELAY
+
+    def _is_due(self) -> bool:
+        return self._due_at is not None and now() >= self._due_at
+
+    def _check_lease(self) -> None:
+        """Terminate the job if its lease is lost or ``--max-hold`` has elapsed. Otherwise, postpone the watchdog."""
+        child, lease = self._child, self._lease
+        if child.is_stopped:
+            self._watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
+            child.suspend_parent()
+        if lease.lost or (lease.remaining <= self._notice and now() < self._max_hold_at):
+            self._terminate("lost", since=now())
+        elif now() >= self._max_hold_at:
+            # After a pause, a full --kill-after from now would outlast a lease that is still held.
+            self._terminate("max-hold", since=self._max_hold_at)
+        else:
+            self._watchdog.watch(child.group, min(now() + lease.remaining, self._max_hold_at + _WATCHDOG_DELAY))
+
+    def _advance(self) -> None:
+        """Take the steps that follow from the child's exit, or from the time."""
+        if self._phase is _Phase.RUNNING and self._child.ending is Ending.STOPPED:
+            self._phase, self._due_at = _Phase.DRAINING, now() + _ANNOUNCE_DELAY
+        if self._phase is _Phase.RUNNING and self._child.ending is Ending.CRASHED:
+            self._out.info(f"{self._name}: a signal ended the command; terminating its other processes")
+            self._terminate(None, since=now())
+        if self._phase is _Phase.DRAINING and self._is_due():
+            self._out.info(f"{self._name}: the command has exited; holding the lock until its other processes have too")
+            self._due_at = None
+        if self._phase is _Phase.TERMINATING and self._is_due():
+            self._phase, self._due_at = _Phase.KILLING, now() + _KILL_TIMEOUT
+        if self._phase is _Phase.KILLING:
+            self._child.send_signal(signal.SIGKILL)
+
+    def _terminate(self, cause: Cause | None, *, since: float) -> None:
+        """Send the group SIGTERM, and schedule SIGKILL for ``--kill-after`` from ``since``."""
+        self._phase, self._due_at = _Phase.TERMINATING, since + self._kill_after
+        self._cause = cause
+        terminate(self._child.group, self._kill_after)
+        self._watchdog.watch(self._child.group, self._due_at + 1)  # in case this process is stopped before then
+        self._child.stop_listening()
+        self._warn_if_unkillable()
+
+    def _time_until_next_check(self) -> float:
+        """Return the seconds until the watchdog needs a new deadline, or until the job must be terminated or killed."""
+        if self._child.exit_code is not None or self._phase is _Phase.KILLING:
+            return POLL_INTERVAL
+        if self._due_at is not None:
+            return max(POLL_INTERVAL, self._due_at - now())
+        return max(min((self._lease.remaining - self._notice) / 4, self._max_hold_at - now()), 0.01)
+
+    def _warn_if_unkillable(self) -> None:
+        if self._child.belongs_to_another_user():
+            advice = "use `sudo --preserve-env=REDLOCK_PREFIX redlock run --urls-file FILE`"
+            problem = "another user's processes are still running without the lock"
+            self._out.warn(f"{self._name}: {problem}; {advice}", label="error")
