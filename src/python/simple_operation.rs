@@ -114,7 +114,7 @@ impl SimpleOperation {
                 None => Outcome::NoReplies { failure: Some(Reason::Released) },
             },
             Kind::RetryRelease(lock_state) => {
-                select(on_heap(|| release_delegated(&context, lock_state, self.quorum)), cancel).await;
+                select(on_heap(|| release_delegated(&context, lock_state)), cancel).await;
                 Outcome::NoReplies { failure: None }
             }
             Kind::Extend(request) => match on_heap(|| extend(&context, request)).await {

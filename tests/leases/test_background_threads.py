@@ -1,4 +1,4 @@
-"""Custom clients are called in the background from a bounded number of threads, and only stall their own leases."""
+"""Fast custom clients share a few background threads, and a slow call only stalls its own lease."""
 
 from __future__ import annotations
 
@@ -27,15 +27,17 @@ PATCHES = {
 
 
 class Gate:
-    """Makes the scripts of a client hang until `opened` is set, and records the threads that have called one."""
+    """Makes the scripts of a client hang until `opened` is set, and records their threads and lock names."""
 
     def __init__(self, client):
         self.opened = threading.Event()
         self.threads = set()
+        self.names = set()
         self._eval, client.eval = client.eval, self
 
     def __call__(self, *arguments):
         self.threads.add(threading.current_thread())
+        self.names.add(arguments[2])
         self.opened.wait(HANG_TIMEOUT)
         return self._eval(*arguments)
 
@@ -55,15 +57,14 @@ def release(leases):
 
 
 @pytest.mark.parametrize("client", ["custom", "memory"])
-def test_hung_client_uses_bounded_threads_and_stalls_no_other(masters, client):
+def test_calls_that_have_not_blocked_share_threads(masters, monkeypatch, client):
     """Each lease has its own manager, as in a program that creates one per call."""
+    monkeypatch.setattr("redlock._core.process.now", lambda: 1.0)  # however slow the machine
     (server,) = masters(1)
-    hung, healthy = (
-        MemoryServers(1) if client == "memory" else [custom_client(server, is_async=False)] for _ in range(2)
-    )
-    leases = [take(Redlock(hung), f"r{number}", ttl=TTL) for number in range(LEASES)]
-    other = take(Redlock(healthy), "other", ttl=TTL)
-    gate = Gate(hung[0])
+    busy, idle = (MemoryServers(1) if client == "memory" else [custom_client(server, is_async=False)] for _ in range(2))
+    leases = [take(Redlock(busy), f"r{number}", ttl=TTL) for number in range(LEASES)]
+    other = take(Redlock(idle), "other", ttl=TTL)
+    gate = Gate(busy[0])
 
     make_due(leases)
     wait_until(lambda: len(gate.threads) >= THREADS, HANG_TIMEOUT)
@@ -77,50 +78,109 @@ def test_hung_client_uses_bounded_threads_and_stalls_no_other(masters, client):
     wait_until(lambda: not any(each.is_alive() for each in gate.threads - {threading.current_thread()}))
 
 
-@pytest.mark.parametrize("fault", ["failing", "slow"])
-def test_renewals_do_not_queue_for_a_minority(fault):
+def test_hung_renewals_hold_up_no_other_lease(masters):
+    """As when a client's open connections go silent, while new ones work."""
+    client = custom_client(masters(1)[0], is_async=False)
+    dlm = Redlock([client])
+    later, *hung = (take(dlm, f"r{number}", ttl=TTL) for number in range(LEASES))
+    gate = Gate(client)
+    make_due(hung)
+    wait_until(lambda: len(gate.names) == len(hung), HANG_TIMEOUT / 2)
+
+    del client.eval
+    make_due([later])
+    wait_for_renewal([later])
+    assert max(lease.remaining for lease in hung) < TTL / 2
+    gate.opened.set()
+    wait_for_renewal(hung)
+    release([later, *hung])
+
+
+def test_slow_server_gets_every_renewal_and_no_errors():
     servers = MemoryServers(3)
     dlm = Redlock(servers)
     leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(LEASES)]
-    if fault == "failing":
-        servers[0].fail()
-    else:
-        run_script = servers[0].eval
-        servers[0].eval = lambda *arguments: time.sleep(SLOW_REPLY) or run_script(*arguments)
-    busy = Gate(servers[1])
-    make_due(leases[:THREADS])
-    wait_until(lambda: len(busy.threads) == THREADS, HANG_TIMEOUT)
-    make_due(leases[THREADS:])
-    other = take(Redlock(MemoryServers(1)), ttl=TTL)
-    make_due([other])
-    wait_for_renewal([other])  # so the other renewals are queued
+    renewed, run_script = set(), servers[0].eval
+    servers[0].eval = lambda *arguments: time.sleep(SLOW_REPLY) or renewed.add(arguments[2]) or run_script(*arguments)
+    for _ in range(2):
+        renewed.clear()
+        make_due(leases)
+        wait_for_renewal(leases)
+        assert len(renewed) == LEASES
+    del servers[0].eval
+    assert [server.errors for server in dlm.stats().servers] == [0] * 3
+    release(leases)
 
-    vars(servers[0]).pop("eval", None)
+
+def test_failing_minority_does_not_take_a_thread_per_lease():
+    servers = MemoryServers(3)
+    dlm = Redlock(servers)
+    leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(LEASES)]
+    servers[0].fail()
+    take(dlm).release()
+    errors = dlm.stats().servers[0].errors
     hung = Gate(servers[0])
-    busy.opened.set()
-    wait_until(lambda: sum(lease.remaining > TTL / 2 for lease in leases) >= LEASES - THREADS, HANG_TIMEOUT / 2)
+    for lease in leases:
+        make_due([lease])
+        wait_until(lambda: lease.name in hung.names or lease.remaining > TTL / 2)  # noqa: B023
+    assert len(hung.threads) <= THREADS
+    assert dlm.stats().servers[0].errors == errors
     hung.opened.set()
     wait_for_renewal(leases)
-    release([*leases, other])
+    release(leases)
 
 
-def test_unconfirmed_releases_use_bounded_threads_and_delay_no_renewal():
+@pytest.mark.timing
+@pytest.mark.parametrize("count, delay, most_threads", [(300, 0.4, 300), (3000, 0, 2 * THREADS)])
+def test_many_short_leases_survive(masters, count, delay, most_threads):
+    client = custom_client(masters(1)[0], is_async=False)
+    dlm = Redlock([client])
+    run_script, threads = client.eval, []
+
+    def delayed(*arguments):
+        threads.append(threading.active_count())
+        return (delay and time.sleep(delay)) or run_script(*arguments)
+
+    client.eval = delayed
+    others = threading.active_count()
+    leases = [take(dlm, f"r{number}", ttl=3 if delay else 6) for number in range(count)]
+    time.sleep(7)
+    assert dlm.stats().lost == 0
+    assert max(threads) - others <= most_threads + 2  # the event thread, and the pool's timer
+    del client.eval
+    release(leases)
+
+
+def test_unconfirmed_releases_delay_no_renewal():
     (server,) = servers = MemoryServers(1)
     dlm = Redlock(servers)
     kept, *leases = (take(dlm, f"r{number}", ttl=TTL) for number in range(LEASES))
     server.fail()
     release(leases)
     gate = Gate(server)
-    wait_until(lambda: len(gate.threads) >= THREADS, HANG_TIMEOUT)
+    wait_until(lambda: len(gate.names) == len(leases), HANG_TIMEOUT)
 
     del server.eval  # the retries that have entered the gate stay there
     server.recover()
     make_due([kept])
     wait_for_renewal([kept])
-    assert (len(gate.threads), len(server.scan()[1])) == (THREADS, LEASES)
+    assert len(server.scan()[1]) == LEASES
     gate.opened.set()
     wait_until(lambda: server.scan()[1] == [b"r0"], HANG_TIMEOUT)
     kept.release()
+
+
+def test_release_is_retried_although_server_with_leftover_key_confirms_it():
+    leftover, first, second = servers = MemoryServers(3)
+    leftover.set("r", "another", px=TTL * 1000)
+    lease = take(Redlock(servers), ttl=TTL)
+    first.fail()
+    second.fail()
+    lease.release()
+    for server in (first, second):
+        server.recover()
+        wait_until(lambda: not server.get("r"), HANG_TIMEOUT, what="the retry")  # noqa: B023
+        time.sleep(0.1)
 
 
 def test_unconfirmed_releases_do_not_queue_for_a_dead_minority():
@@ -132,6 +192,7 @@ def test_unconfirmed_releases_do_not_queue_for_a_dead_minority():
     release(leases)
     servers[0].recover()
     wait_until(lambda: not servers[0].scan()[1], HANG_TIMEOUT, what="the retries")
+    servers[2].recover()  # ends the retries
 
 
 def test_pool_recovers_after_threads_could_not_be_started(monkeypatch):
@@ -170,11 +231,11 @@ def test_hung_renewals_stall_neither_a_forked_child_nor_exit(library):
 
         (server,) = servers = MemoryServers(1)
         dlm = Redlock(servers)
-        hung, run_script = [], server.eval
+        hung, run_script = set(), server.eval
 
         def hang(script, count, name, *arguments):
             if name != "r":
-                hung.append(name)
+                hung.add(name)
                 time.sleep({TTL})
             return run_script(script, count, name, *arguments)
 
@@ -189,7 +250,7 @@ def test_hung_renewals_stall_neither_a_forked_child_nor_exit(library):
         leases = [take(dlm, number, ttl={TTL}) for number in range({LEASES})]
         for lease in leases:
             lease._state.advance({TTL / 2})
-        while len(hung) < {THREADS}:
+        while len(hung) < {LEASES}:
             time.sleep(0.005)
         renew(Redlock(MemoryServers(1)))
         say(len(hung))
@@ -202,4 +263,4 @@ def test_hung_renewals_stall_neither_a_forked_child_nor_exit(library):
     prelude = f"import warnings; warnings.simplefilter('ignore')\n{PATCHES.get(library, '')}\n{programs.PRELUDE}"
     with programs.Program(source, prelude=prelude) as program:
         code, out, _ = program.finish()
-    assert (code, out.split()) == (0, ["renewed", str(THREADS), "renewed"])
+    assert (code, out.split()) == (0, ["renewed", str(LEASES), "renewed"])

@@ -12,13 +12,23 @@ from collections.abc import Callable, Iterable
 from weakref import WeakValueDictionary
 
 from redlock._core.greenlets import native_thread_starter
-from redlock._redlock import close_unused, discard_inherited_state, is_subinterpreter, prepare_fork, resume_driver
+from redlock._redlock import (
+    Latch,
+    close_unused,
+    discard_inherited_state,
+    is_subinterpreter,
+    now,
+    prepare_fork,
+    resume_driver,
+)
 
 logger = logging.getLogger("redlock")
 
 # Seconds that the uWSGI master waits for a new thread to start.
 THREAD_START_TIMEOUT = 1.0
 MAX_WORKERS = 32
+# In seconds. Much longer than a call takes when all workers compete for the GIL, or the pool would grow under load.
+BLOCKED_AFTER = 0.05
 _WORKERS: "WeakValueDictionary[object, Workers]" = WeakValueDictionary()  # a pool lasts while it has threads
 
 
@@ -81,12 +91,19 @@ def _bootstrap(target: Callable[[], object], name: str, on_started: Callable[[],
 
 
 class Workers:
-    """A bounded pool of daemon threads. ``ThreadPoolExecutor`` would delay exit, and reject work in exit handlers."""
+    """A pool of daemon threads. ``ThreadPoolExecutor`` would delay exit, and reject work in exit handlers.
+
+    Up to :data:`MAX_WORKERS` calls run at a time, but a call that has blocked for :data:`BLOCKED_AFTER` no longer
+    counts. Fast calls therefore share a few threads, and a slow or hung call holds up no other.
+
+    A signal handler may raise in :meth:`submit` or re-enter it, so the pool has no locks, and its claims expire.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self.queue: deque[tuple[str, object, Callable[[], object]]] = deque()
-        self._vacancies = [None] * MAX_WORKERS  # not a semaphore, because a signal handler may re-enter `submit`
+        self._queue: deque[tuple[str, object, Callable[[], object]]] = deque()
+        self._busy_since: dict[object, float] = {}  # for each worker, when its current call began
+        self._next_review_at = 0.0
 
     @staticmethod
     def of(name: str, clients: Iterable[object] | None) -> "Workers":
@@ -94,26 +111,48 @@ class Workers:
         key = (name, os.getpid(), native_thread_starter(), *map(id, clients or ()))
         return _WORKERS.setdefault(key, Workers(name))
 
+    def is_crowded(self) -> bool:
+        """Return whether calls are queued, or blocked ones have pushed the pool beyond its limit."""
+        return bool(self._queue) or len(self._busy_since) > MAX_WORKERS
+
     def submit(self, text: str, lease: object, function: Callable[[], object], *, may_block: bool = True) -> None:
         """Queue a :func:`call_and_log_errors`. If a thread cannot be started, a caller that may block does the work."""
-        self.queue.append((text, lease, function))
-        with contextlib.suppress(IndexError):  # no vacancy
-            self._vacancies.pop()
-            try:
-                start_thread(self._work, self._name)
-            except RuntimeError:
-                if may_block:
-                    self._work()
-                else:
-                    self._vacancies.append(None)
+        self._queue.append((text, lease, function))
+        try:
+            self._add_workers(1)
+        except RuntimeError:
+            if may_block:
+                self._work(object())
 
-    def _work(self) -> None:
+    def _add_workers(self, wanted: int) -> None:
+        """Start as many of the ``wanted`` workers as the limit allows, and schedule a review if that is not all."""
+        cutoff = now() - BLOCKED_AFTER
+        vacancies = MAX_WORKERS - sum(since > cutoff for since in self._busy_since.copy().values())
+        for _ in range(min(wanted, vacancies)):
+            worker = object()
+            self._busy_since[worker] = now()
+            try:
+                start_thread(functools.partial(self._work, worker), self._name)
+            except BaseException:
+                self._busy_since.pop(worker, None)
+                raise
+        if wanted > vacancies and now() >= self._next_review_at:
+            self._next_review_at = now() + BLOCKED_AFTER
+            start_thread(self._review, self._name)
+
+    def _review(self) -> None:
+        """Replace the workers that have blocked in the meantime."""
+        Latch().wait(BLOCKED_AFTER)  # `time.sleep` may be patched
+        self._next_review_at = 0.0
+        with contextlib.suppress(RuntimeError):  # the existing workers do the rest
+            self._add_workers(len(self._queue))
+
+    def _work(self, worker: object) -> None:
         with contextlib.suppress(IndexError):
             while True:
-                call_and_log_errors(*self.queue.popleft())
-        self._vacancies.append(None)
-        with contextlib.suppress(IndexError):  # work may have arrived just before the vacancy
-            self.submit(*self.queue.popleft())
+                self._busy_since[worker] = now()
+                call_and_log_errors(*self._queue.popleft())
+        self._busy_since.pop(worker, None)
 
 
 def _before_fork() -> None:
