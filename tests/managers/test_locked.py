@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from redlock import Redlock
 from redlock.testing import MemoryServers
-from support.clients import also_through_delegates
+from support.clients import also_through_delegates, custom_client
 from support.locks import TTL_SECONDS, manager, nothing_left, occupy
+from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
 
@@ -69,3 +72,40 @@ def test_locked_reads_only_first_permit_without_mget(spawn, caplog):
     assert dlm.locked("r")
     assert commands_of(server, lambda: dlm.locked("free")) == {"getrange": 1, "pttl": 1, "zcount": 1}
     assert not caplog.records
+
+
+def user_with(server, *rules):
+    server.admin.execute_command("ACL", "SETUSER", "app", "on", ">secret", "+@all", *rules)
+    return SimpleNamespace(url=f"redis://app:secret@{server.host}:{server.port}")
+
+
+@also_through_delegates
+@pytest.mark.parametrize("rules", [("~*", "-mget"), ("~r", "~r::rlqueue*")], ids=["command", "keys"])
+def test_rejected_mget_is_no_outage(interface, masters, caplog, delegates, rules):
+    (server,) = masters(1)
+    dlm = interface.manager([user_with(server, *rules)], delegates=delegates)
+    assert (dlm.locked("r"), dlm.status("r")) == (False, None)
+    occupy([server])
+    assert dlm.locked("r")
+    assert dlm.status("r")
+    assert (caplog.messages, dlm.stats().servers[0].errors) == ([], 0)
+
+
+@pytest.mark.slow
+def test_mget_across_slots_through_custom_client_is_no_outage(spawn, caplog):
+    server = spawn("--cluster-enabled", "yes")
+    server.admin.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
+    wait_until(lambda: b"cluster_state:ok" in server.admin.execute_command("CLUSTER", "INFO"))
+    dlm = Redlock([custom_client(server, is_async=False)])
+    occupy([server])
+    assert dlm.locked("r")
+    assert dlm.status("r")
+    assert caplog.messages == []
+
+
+def test_denied_keys_do_not_hide_permits_of_other_names(masters):
+    (server,) = masters(1)
+    dlm = manager([user_with(server, "~exports*", "~r")])
+    occupy([server], "exports::rlpermit:2")
+    assert not dlm.locked("r")
+    assert dlm.locked("exports")
