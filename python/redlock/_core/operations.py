@@ -16,7 +16,7 @@ from redlock._redlock import Operation, Permits, encode, printable
 
 logger = logging.getLogger("redlock")
 # The permits in use, by the arguments of `share_permits`. Many programs create a semaphore object for each call.
-_PERMITS: "WeakValueDictionary[tuple[object, ...], Permits]" = WeakValueDictionary()
+_PERMITS: "WeakValueDictionary[object, Permits]" = WeakValueDictionary()
 
 
 def lock(route: BaseRoute, resource: Any, ttl: Milliseconds) -> Operation:
@@ -59,13 +59,8 @@ def inspect(route: BaseRoute, keys: Sequence[Any], permits: Permits | None = Non
 
 def share_permits(prefix: bytes, name: object, count: int) -> Permits:
     """Return a semaphore's permits. The first is the lock ``name`` itself, so a mutex is a one-permit semaphore."""
-    stem = encode("name", name)
-    is_text = isinstance(name, str)
-    identity = (prefix, stem, is_text, count)
-    if permits := _PERMITS.get(identity):
-        return permits
-    names = [stem, *(b"%s::rlpermit:%d" % (stem, number) for number in range(2, count + 1))]
-    return _PERMITS.setdefault(identity, Permits({prefix + each: each.decode() if is_text else each for each in names}))
+    identity = (prefix, encode("name", name), count, isinstance(name, str))
+    return _PERMITS.get(identity) or _PERMITS.setdefault(identity, Permits(*identity))
 
 
 def _encode_name(route: BaseRoute, resource: Any) -> tuple[Any, bytes]:
