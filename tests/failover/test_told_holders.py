@@ -1,4 +1,4 @@
-"""A restored key ends one TTL after its holder was told of the loss, even if the block stays open. Until then, it stays.
+"""A restored key ends one TTL after its holder was told of the loss, and no sooner, while the block stays open.
 
 Each holder below keeps its block open until the test sets `done`. They all run at the same time, through one restart.
 """

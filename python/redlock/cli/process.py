@@ -219,7 +219,7 @@ class Child:
         signal_group(self.group, number)
 
     def stop_listening(self) -> None:
-        """Record whether the terminal has interrupted the group. From then on, the group has only the job's processes."""
+        """Record whether the terminal has interrupted the group, and remove the listener from the group."""
         listener, self._listener = self._listener, None
         if listener and listener.finish():
             self._group_signals.add(signal.SIGINT)
