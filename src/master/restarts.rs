@@ -4,14 +4,12 @@
 //! Either event begins a new *incarnation* of the master, whose holders then check their leases. A recent one also
 //! starts the [`GRACE_PERIOD`] and, with the restart guard, any one starts a [quarantine](super::quarantine).
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use crate::clock::Instant;
-use crate::error::{Error, QuarantineReason};
 use crate::master::event_log::{Level, MasterLog};
-use crate::master::quarantine::{Guards, Quarantine};
 use crate::runtime::lock;
 use crate::timing::GRACE_PERIOD;
 
@@ -45,11 +43,6 @@ pub(super) struct Promotion {
 #[derive(Debug)]
 pub struct Restarts {
     log: MasterLog,
-    guards: Arc<Guards>,
-    /// Set by the first handshake that gets past authentication. Never cleared.
-    is_identified: AtomicBool,
-    /// Under one mutex, so that no session finds a new server already known, but not yet quarantined.
-    history: Mutex<MasterHistory>,
     /// Set when `INFO` shows no identity, or makes a proxy close the connection. Later connections don't send it.
     pub(super) is_identity_hidden: AtomicBool,
     incarnations: Mutex<Incarnations>,
@@ -106,16 +99,8 @@ impl Incarnations {
 }
 
 impl Restarts {
-    pub(super) fn new(log: MasterLog, guards: Arc<Guards>) -> Self {
-        let (is_identified, is_identity_hidden) = Default::default();
-        Self {
-            log,
-            guards,
-            is_identified,
-            history: Mutex::default(),
-            is_identity_hidden,
-            incarnations: Mutex::default(),
-        }
+    pub(super) fn new(log: MasterLog) -> Self {
+        Self { log, is_identity_hidden: AtomicBool::default(), incarnations: Mutex::default() }
     }
 
     /// Records the server that completed a handshake, and so can grant locks.
@@ -141,7 +126,8 @@ impl Restarts {
 
     /// Returns whether the next server to accept a connection may have replaced one, or has been down.
     pub(super) fn are_possible(&self) -> bool {
-        self.are_visible() || lock(&self.incarnations).failed_at.is_some() && !self.is_identified()
+        self.are_visible()
+            || lock(&self.incarnations).failed_at.is_some() && !self.is_identity_hidden.load(Ordering::Relaxed)
     }
 
     /// Returns the number of restarts and failovers that this process has noticed.
@@ -162,112 +148,6 @@ impl Restarts {
             self.log.push(Level::Warning, format!("Redis at {} restarted or failed over; {why}", self.log.name));
         }
     }
-
-    /// Returns whether [`Self::record_identity`] has been called, which shows that connecting has worked before.
-    pub(super) fn is_identified(&self) -> bool {
-        self.is_identified.load(Ordering::SeqCst)
-    }
-
-    /// Records the server's identity, which is `None` if the query is not permitted. Starts a quarantine if the server
-    /// may have lost locks.
-    pub(super) fn record_identity(&self, server: Option<&ServerIdentity>, now: Instant) {
-        self.is_identified.store(true, Ordering::SeqCst);
-        let quarantine = server.and_then(|server| lock(&self.history).check_server(server, now));
-        if let Some(quarantine) = quarantine {
-            self.log_quarantine(quarantine, now);
-        }
-    }
-
-    /// Records that the server has become a replica, which starts a quarantine.
-    pub(super) fn record_demotion(&self, now: Instant) {
-        let quarantine = lock(&self.history).start_quarantine(QuarantineReason::Demoted, Duration::ZERO, now);
-        self.log_quarantine(quarantine, now);
-    }
-
-    /// Returns the reason this master's vote currently does not count, or `None` if the vote counts.
-    pub(super) fn quarantine(&self, now: impl FnOnce() -> Instant) -> Option<Error> {
-        if !self.guards.are_on() {
-            return None;
-        }
-        let quarantine = lock(&self.history).quarantine(&self.guards, now())?;
-        Some(Error::Quarantined(quarantine.reason))
-    }
-
-    fn log_quarantine(&self, quarantine: Quarantine, now: Instant) {
-        if quarantine.is_active(&self.guards, now) {
-            let reason = quarantine.reason;
-            let message = format!("Redis at {} is quarantined until its old locks expire: {reason}", self.log.name);
-            self.log.push(Level::Warning, message);
-        }
-    }
-}
-
-/// The server that a check found, and the time of that check.
-#[derive(Debug)]
-struct IdentityCheck {
-    server: ServerIdentity,
-    at: Instant,
-}
-
-/// The known restarts and failovers of one master.
-#[derive(Debug, Default)]
-struct MasterHistory {
-    last_check: Option<IdentityCheck>,
-    /// The quarantine that ends last. Not cleared on expiry.
-    latest: Option<Quarantine>,
-}
-
-impl MasterHistory {
-    /// Returns the currently active quarantine, if any.
-    fn quarantine(&self, guards: &Guards, now: Instant) -> Option<Quarantine> {
-        self.latest.filter(|quarantine| quarantine.is_active(guards, now))
-    }
-
-    /// Starts a quarantine for an event that occurred `age` ago, unless an existing quarantine ends later. Returns
-    /// whichever applies.
-    fn start_quarantine(&mut self, reason: QuarantineReason, age: Duration, now: Instant) -> Quarantine {
-        if let Some(latest) = self.latest
-            && latest.age(now) < age
-        {
-            return latest;
-        }
-        let quarantine = Quarantine::new(reason, age, now);
-        self.latest = Some(quarantine);
-        quarantine
-    }
-
-    /// Compares `server` with the previously seen one. Returns a quarantine if the master may have lost data.
-    fn check_server(&mut self, server: &ServerIdentity, now: Instant) -> Option<Quarantine> {
-        let previous = self.last_check.replace(IdentityCheck { server: server.clone(), at: now });
-        let run_id_quarantine = self.check_run_id(server, previous.as_ref(), now);
-
-        let known_promotion = previous.and_then(|check| check.server.promotion);
-        if let Some(promotion) = &server.promotion
-            && known_promotion.is_none_or(|known| known.id != promotion.id)
-        {
-            return Some(self.start_quarantine(QuarantineReason::Replaced, promotion.age, now));
-        }
-        run_id_quarantine
-    }
-
-    /// Starts a quarantine if `server` is a process that has not been seen before and may lack earlier locks.
-    fn check_run_id(
-        &mut self,
-        server: &ServerIdentity,
-        previous: Option<&IdentityCheck>,
-        now: Instant,
-    ) -> Option<Quarantine> {
-        if let Some(previous) = previous {
-            if previous.server.run_id == server.run_id {
-                return None;
-            }
-            // A process that was already running at the previous check is another server, not a restarted one.
-            if server.uptime > now.since(previous.at) {
-                return Some(self.start_quarantine(QuarantineReason::Replaced, Duration::ZERO, now));
-            }
-        }
-        Some(self.start_quarantine(QuarantineReason::Restarted, server.uptime, now))
-    }
 }
 
 #[cfg(test)]
@@ -280,10 +160,6 @@ mod tests {
 
     fn server(run_id: &str, uptime: u64) -> ServerIdentity {
         ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), promotion: None }
-    }
-
-    fn guards(ttl_ms: u64) -> Guards {
-        Guards::new(true, ttl_ms)
     }
 
     /// Returns whether `successor` starts a grace period at `now`, if its predecessor last replied at 1000.
@@ -365,76 +241,5 @@ mod tests {
         assert_eq!(connect(&mut incarnations, &promoted("a", "2"), 1020), (2, true));
         assert_eq!(connect(&mut incarnations, &promoted("a", "2"), 1030), (2, false));
         assert_eq!(connect(&mut incarnations, &server("a", 9000), 5000), (2, false), "it has forgotten its promotion");
-    }
-
-    #[test]
-    fn long_running_master_is_not_quarantined() {
-        let quarantine = MasterHistory::default().check_server(&server("a", 500), at(1000)).unwrap();
-        assert!(!quarantine.is_active(&guards(10_000), at(1000)));
-    }
-
-    #[test]
-    fn server_uptime_may_exceed_client_uptime() {
-        let quarantine = MasterHistory::default().check_server(&server("a", 500), at(5)).unwrap();
-        assert!(!quarantine.is_active(&guards(60_000), at(5)));
-    }
-
-    #[test]
-    fn restart_quarantines_for_longest_ttl() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500), at(1000));
-        let quarantine = history.check_server(&server("b", 2), at(1010)).unwrap();
-        assert_eq!(quarantine.reason, QuarantineReason::Restarted);
-        assert!(quarantine.is_active(&guards(10_000), at(1010)));
-        assert!(quarantine.is_active(&guards(10_000), at(1018)), "quarantined for 10 s plus drift from 1008");
-        assert!(!quarantine.is_active(&guards(10_000), at(1019)));
-        assert!(!quarantine.is_active(&Guards::default(), at(1010)), "the guard is off");
-    }
-
-    #[test]
-    fn quarantine_of_most_recent_event_applies() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 0), at(1000));
-        history.check_server(&server("b", 5), at(2000));
-        assert!(history.quarantine(&guards(10_000), at(2005)).is_some(), "the second restart was at 1995");
-        history.start_quarantine(QuarantineReason::Replaced, Duration::from_secs(100), at(2001));
-        assert!(history.quarantine(&guards(10_000), at(2005)).is_some(), "an older event must not end the quarantine");
-    }
-
-    #[test]
-    fn longer_ttl_extends_quarantine() {
-        let guards = guards(1000);
-        let mut history = MasterHistory::default();
-        let quarantine = history.check_server(&server("a", 2), at(1000)).unwrap();
-        assert!(!quarantine.is_active(&guards, at(1000)));
-        guards.record_ttl(60_000);
-        assert!(quarantine.is_active(&guards, at(1058)));
-    }
-
-    #[test]
-    fn replacement_is_quarantined() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500), at(1000));
-        let quarantine = history.check_server(&server("b", 900), at(1010)).unwrap();
-        assert_eq!(quarantine.reason, QuarantineReason::Replaced);
-        assert!(quarantine.is_active(&guards(10_000), at(1020)));
-    }
-
-    #[test]
-    fn replaced_master_is_quarantined_for_ttl() {
-        let restarts = Restarts::new(MasterLog::default(), Arc::new(guards(10_000)));
-        restarts.record_identity(Some(&server("first", 1000)), at(100));
-        assert_eq!(restarts.quarantine(|| at(100)), None);
-        restarts.record_identity(Some(&server("second", 1000)), at(101));
-        let replaced = Some(Error::Quarantined(QuarantineReason::Replaced));
-        assert_eq!(restarts.quarantine(|| at(101).after(Duration::from_millis(1))), replaced);
-        assert_eq!(restarts.quarantine(|| at(112)), None);
-    }
-
-    #[test]
-    fn unchanged_server_is_not_quarantined() {
-        let mut history = MasterHistory::default();
-        history.check_server(&server("a", 500), at(1000));
-        assert_eq!(history.check_server(&server("a", 510), at(1010)), None);
     }
 }

@@ -1,6 +1,6 @@
 //! The state that the sessions of a pool share. A forked child starts afresh, except for the guards.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Semaphore;
@@ -11,7 +11,7 @@ use crate::master::duplicates::Duplicates;
 use crate::master::endpoint::Endpoint;
 use crate::master::event_log::{EventLog, MasterLog};
 use crate::master::health::{Health, Summary};
-use crate::master::quarantine::Guards;
+use crate::master::quarantine::{Guards, Quarantines};
 use crate::master::restarts::{Restarts, ServerIdentity};
 use crate::master::sentinel_epoch::SentinelEpoch;
 use crate::master::tls_fallback::TlsFallback;
@@ -51,7 +51,9 @@ impl SharedMasters {
                 health: Health::new(log.clone()),
                 connections: ConnectionSet::new(limit(endpoint)),
                 tls_fallback: TlsFallback::new(log.clone()),
-                restarts: Restarts::new(log.clone(), Arc::clone(&pool.guards)),
+                restarts: Restarts::new(log.clone()),
+                quarantines: Quarantines::new(log.clone(), Arc::clone(&pool.guards)),
+                has_authenticated: AtomicBool::new(false),
                 sentinel_epoch: SentinelEpoch::default(),
                 is_failover_announced: Arc::default(),
                 subscriptions: ConnectionSet::new(Arc::new(Semaphore::new(0))), // never reserved
@@ -77,6 +79,9 @@ pub struct SharedMaster {
     /// Whether the master is reached through redis-py.
     pub tls_fallback: TlsFallback,
     pub(super) restarts: Restarts,
+    pub(super) quarantines: Quarantines,
+    /// Set by the first handshake that gets past authentication. Never cleared.
+    has_authenticated: AtomicBool,
     pub(super) sentinel_epoch: SentinelEpoch,
     /// Set when any session reads an announcement from a sentinel.
     pub(super) is_failover_announced: Arc<AtomicBool>,
@@ -96,15 +101,21 @@ impl SharedMaster {
 
     /// Returns this master's statistics at `now`.
     pub fn summary(&self, now: Instant) -> Summary {
-        self.health.summary(self.restarts.quarantine(|| now), now)
+        self.health.summary(self.quarantines.active(|| now), now)
     }
 
     /// Records the server's identity, which is `None` if the query is not permitted.
     pub(super) fn record_identity(&self, server: Option<&ServerIdentity>, now: Instant) {
+        self.has_authenticated.store(true, Ordering::SeqCst);
         if let Some(server) = server {
             self.duplicates.register_server(&server.run_id, &self.log);
+            self.quarantines.check_server(server, now);
         }
-        self.restarts.record_identity(server, now);
+    }
+
+    /// Returns whether a handshake has ever got past authentication, which shows that the settings can work.
+    pub(super) fn has_authenticated(&self) -> bool {
+        self.has_authenticated.load(Ordering::SeqCst)
     }
 }
 
@@ -128,6 +139,6 @@ mod tests {
         pool.list[2].record_identity(Some(&server), Instant::default());
         pool.list[2].record_identity(None, Instant::default());
         assert_eq!(pool.event_log.drain().len(), 1);
-        assert!(pool.list[2].restarts.is_identified());
+        assert!(pool.list[2].has_authenticated());
     }
 }
