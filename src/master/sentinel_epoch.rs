@@ -45,6 +45,11 @@ impl SentinelEpoch {
         Ok(())
     }
 
+    /// Returns whether another session has followed a later failover than this report shows.
+    pub(super) fn outdates(&self, address: &Address, epoch: Option<u64>) -> bool {
+        lock(&self.0).as_ref().zip(epoch).is_some_and(|(known, epoch)| known.outdates(address, epoch))
+    }
+
     /// Records that a reported server accepted a connection. That server becomes the known master, unless another
     /// session followed a failover while this one was connecting.
     pub(super) fn record_connection(&self, address: &Address, epoch: Option<u64>) {
