@@ -4,7 +4,6 @@
 use std::collections::HashMap;
 use std::future::{poll_fn, ready};
 use std::pin::pin;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ use redis::{Value, cmd};
 
 use crate::error::Error;
 use crate::master::connection::{Connection, ServerIds};
-use crate::master::restarts::{Promotion, ServerIdentity};
+use crate::master::restarts::{Identity, Promotion, ServerIdentity};
 use crate::master::shared::SharedMaster;
 use crate::runtime::{Handle, lock};
 use crate::wire::script::{Reply, with_bulk_strings};
@@ -38,8 +37,9 @@ const GUARD_WITHOUT_INFO: &str = "restart_guard requires INFO; allow +info +pttl
 
 /// Queries and records the server's identity. Returns `None` for a cluster node, and for a server that hides it.
 ///
-/// Without the restart guard, a hidden identity is not queried again, because a user without permission for `INFO`
-/// would fill the ACL log, and a proxy may close the connection. With the guard, a hidden identity is an error.
+/// Without the restart guard, an identity that has only ever been hidden is not queried again, because a user without
+/// permission for `INFO` would fill the ACL log, and a proxy may close the connection. With the guard, a hidden
+/// identity is an error.
 pub(super) async fn identify(
     connection: &Connection,
     shared: &SharedMaster,
@@ -49,16 +49,20 @@ pub(super) async fn identify(
     if shared.guards.restart {
         return Box::pin(identify_in_full(query_ids(connection), connection, shared, handle)).await.map(Some);
     }
-    if restarts.is_identity_hidden.load(Ordering::Relaxed) {
+    if restarts.identity() == Identity::Hidden {
         return Ok(None);
     }
-    let info = query_ids(connection).await;
+    let info = match query_ids(connection).await {
+        Err(error @ (Error::Timeout | Error::Closed)) => return Err(error),
+        info => info,
+    };
     let server = info.as_ref().ok().and_then(parse_identity);
     shared.record_identity(server.as_ref(), handle.now());
 
     let server = server.filter(|_| !info.as_ref().is_ok_and(is_cluster));
-    let is_hidden = server.is_none() && matches!(info, Ok(_) | Err(Error::Denied(_)));
-    restarts.is_identity_hidden.fetch_or(is_hidden, Ordering::Relaxed);
+    if server.is_none() && matches!(info, Ok(_) | Err(Error::Denied(_))) {
+        restarts.record_hidden_identity();
+    }
     Ok(server)
 }
 

@@ -1,20 +1,20 @@
 //! Detects that a master restarted or failed over, by comparing each identity that a server reports with the
-//! previous one.
+//! previous one. Where the identity is hidden, and [on a cluster](super::slot_outages), an outage counts as a restart.
 //!
 //! Either event begins a new *incarnation* of the master, whose holders then check their leases. A recent one also
-//! starts the [`GRACE_PERIOD`] and, with the restart guard, any one starts a [quarantine](super::quarantine).
+//! starts a [grace period](super::grace_period).
 
+use std::collections::VecDeque;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::address::Address;
 use crate::clock::Instant;
 use crate::master::event_log::{Level, MasterLog};
+use crate::master::grace_period::{GracePeriod, Write};
+use crate::master::slot_outages::SlotOutages;
 use crate::runtime::lock;
-use crate::timing::GRACE_PERIOD;
-
-/// An older restart or failover needs no grace period, because its holders have had time to restore their keys.
-const RECENT: Duration = Duration::from_secs(60);
+use crate::timing::{GRACE_PERIOD, RECENT_RESTART, SLOT_RECOVERY_SPREAD};
 
 /// The number of servers to remember. A proxy may have several behind one address.
 const MAX_KNOWN_SERVERS: usize = 1000;
@@ -39,95 +39,208 @@ pub(super) struct Promotion {
     pub(super) age: Duration,
 }
 
+/// Whether a master shows its [`ServerIdentity`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Identity {
+    /// No handshake has shown that yet.
+    #[default]
+    Unknown,
+    /// A server has shown its identity, so every later handshake asks again.
+    Visible,
+    /// `INFO` was denied, had no identity, or made a proxy close the connection. Later handshakes don't send it.
+    Hidden,
+}
+
+/// How a process learned of an incarnation.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Evidence {
+    /// Another server, or a promoted one, completed a handshake.
+    #[default]
+    NewIdentity,
+    /// The master was unreachable, which need not have been a restart.
+    Outage,
+}
+
 /// The restarts and failovers of one master, shared by all sessions of a pool.
 #[derive(Debug)]
 pub struct Restarts {
     log: MasterLog,
-    /// Set when `INFO` shows no identity, or makes a proxy close the connection. Later connections don't send it.
-    pub(super) is_identity_hidden: AtomicBool,
     incarnations: Mutex<Incarnations>,
 }
 
 /// The servers that have accepted connections as one master.
 #[derive(Debug, Default)]
 struct Incarnations {
+    identity: Identity,
     /// The run ID and promotion ID of each server, oldest first.
-    known: Vec<(String, Option<String>)>,
+    known: VecDeque<(String, Option<String>)>,
+    /// The address of the latest handshake. Only a sentinel changes it.
+    address: Option<Address>,
     /// The number of restarts and failovers so far.
     current: u32,
-    /// The start of the latest request that got a reply.
+    /// How the latest of them was noticed.
+    evidence: Evidence,
+    /// The end of the latest handshake, or the sending of the latest request that got a reply.
     heard_at: Option<Instant>,
-    /// When connecting last failed.
+    /// The start of the latest failed connection attempt. Cleared once the master is heard from.
     failed_at: Option<Instant>,
-    grace_ends_at: Option<Instant>,
-    /// Set when a grace period starts, and cleared when a call logs that it waits.
-    is_grace_unlogged: bool,
+    slot_outages: SlotOutages,
+    /// The latest grace period. Not cleared when it ends.
+    grace_period: Option<GracePeriod>,
 }
 
 impl Incarnations {
-    /// Records the server that completed a handshake.
-    fn record(&mut self, server: &ServerIdentity, now: Instant) {
-        let promotion = server.promotion.as_ref().map(|promotion| promotion.id.clone());
-        // A server forgets its promotion after an hour without replicas.
-        let is_known =
-            self.known.iter().any(|(id, known)| *id == server.run_id && (promotion.is_none() || *known == promotion));
-        if !is_known {
-            self.current += u32::from(!self.known.is_empty());
-            self.known.truncate(MAX_KNOWN_SERVERS - 1);
-            self.known.push((server.run_id.clone(), promotion));
-            if self.has_just_taken_over(server, now) {
-                self.grace_ends_at = Some(now.after(GRACE_PERIOD));
-                self.is_grace_unlogged = true;
-            }
+    /// Records a handshake with the server at `address`. `server` is `None` if it showed no identity.
+    fn record_handshake(&mut self, address: &Address, server: Option<&ServerIdentity>, now: Instant) {
+        // A sentinel can replace a master that has never been unreachable.
+        if self.address.replace(address.clone()).is_some_and(|previous| previous != *address) {
+            self.failed_at = self.failed_at.or(self.heard_at);
+        }
+        match server {
+            Some(server) => self.compare_identity(server, now),
+            None if self.failed_at.is_some() => self.assume_restart(now),
+            None => {}
         }
         self.heard_at = Some(now);
         self.failed_at = None;
     }
 
+    /// Begins an incarnation if `server` is not a known one.
+    fn compare_identity(&mut self, server: &ServerIdentity, now: Instant) {
+        self.identity = Identity::Visible;
+        let promotion = server.promotion.as_ref().map(|promotion| promotion.id.clone());
+        // A server forgets its promotion after an hour without replicas.
+        if self.known.iter().any(|(id, known)| *id == server.run_id && (promotion.is_none() || *known == promotion)) {
+            return;
+        }
+        if self.known.len() == MAX_KNOWN_SERVERS {
+            self.known.pop_front();
+        }
+        self.known.push_back((server.run_id.clone(), promotion));
+
+        if self.heard_at.is_some() {
+            self.begin_incarnation(Evidence::NewIdentity);
+        }
+        if self.has_just_taken_over(server, now) {
+            self.grace_period = Some(GracePeriod::begin(now));
+        }
+    }
+
     /// Returns whether a server that this process has not seen before recently took the place of another.
     fn has_just_taken_over(&self, server: &ServerIdentity, now: Instant) -> bool {
-        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now.since(at) < RECENT);
-        let (is_young, was_down) = (server.uptime < RECENT, is_recent(self.failed_at));
+        let is_young = server.uptime < RECENT_RESTART;
+        let was_down = is_recent(self.failed_at, now);
         let has_restarted = match self.heard_at {
-            // A server that was already running at that time is another one behind the same proxy.
-            Some(heard_at) => server.uptime <= now.since(heard_at) && (is_young || was_down),
-            None => is_young && was_down,
+            // Without an outage, a server that was already running at that time is another one behind the same proxy.
+            Some(heard_at) => was_down || is_young && server.uptime <= now.since(heard_at),
+            None => was_down && is_young,
         };
         // A server does not report when it was promoted.
-        has_restarted || server.promotion.is_some() && (is_recent(self.heard_at) || was_down)
+        has_restarted || server.promotion.is_some() && (was_down || is_recent(self.heard_at, now))
     }
+
+    /// Begins an incarnation at the end of an outage, because no identity shows whether the server is the same.
+    fn assume_restart(&mut self, now: Instant) {
+        self.begin_incarnation(Evidence::Outage);
+        if is_recent(self.failed_at, now) && self.grace_period.is_none_or(|last| last.may_be_followed(now)) {
+            self.grace_period = Some(GracePeriod::begin(now));
+        }
+    }
+
+    const fn begin_incarnation(&mut self, evidence: Evidence) {
+        self.current += 1;
+        self.evidence = evidence;
+    }
+
+    /// Starts one grace period for all slots, because one that was down has accepted a write.
+    fn end_slot_outages(&mut self, now: Instant) {
+        self.slot_outages = SlotOutages::default();
+        let mut period = match self.grace_period {
+            Some(last) if now.since(last.began_at()) < SLOT_RECOVERY_SPREAD => last,
+            Some(last) if !last.may_be_followed(now) => return,
+            _ => GracePeriod::begin(now),
+        };
+        period.count_from(now);
+        self.grace_period = Some(period);
+    }
+}
+
+fn is_recent(time: Option<Instant>, now: Instant) -> bool {
+    time.is_some_and(|time| now.since(time) < RECENT_RESTART)
 }
 
 impl Restarts {
     pub(super) fn new(log: MasterLog) -> Self {
-        Self { log, is_identity_hidden: AtomicBool::default(), incarnations: Mutex::default() }
+        Self { log, incarnations: Mutex::default() }
     }
 
-    /// Records the server that completed a handshake, and so can grant locks.
-    pub(super) fn record_master(&self, server: &ServerIdentity, now: Instant) {
-        lock(&self.incarnations).record(server, now);
+    pub(super) fn identity(&self) -> Identity {
+        lock(&self.incarnations).identity
     }
 
-    /// Records that the master replied to a request that began at `start`.
-    pub(super) fn record_reply(&self, start: Instant) {
+    /// Records that a server has hidden its identity, unless the master has shown one before.
+    pub(super) fn record_hidden_identity(&self) {
         let mut incarnations = lock(&self.incarnations);
-        incarnations.heard_at = incarnations.heard_at.map(|at| at.max(start));
+        if incarnations.identity == Identity::Unknown {
+            incarnations.identity = Identity::Hidden;
+        }
     }
 
-    /// Records that a connection attempt failed.
-    pub(super) fn record_outage(&self, now: Instant) {
-        lock(&self.incarnations).failed_at = Some(now);
+    /// Records a handshake with a server that is not a cluster node. `server` is `None` if it showed no identity.
+    pub(super) fn record_handshake(&self, address: &Address, server: Option<&ServerIdentity>, now: Instant) {
+        lock(&self.incarnations).record_handshake(address, server, now);
     }
 
-    /// Returns whether a restart would be noticed, because a server has reported its identity.
-    pub(super) fn are_visible(&self) -> bool {
-        !self.is_identity_hidden.load(Ordering::Relaxed) && !lock(&self.incarnations).known.is_empty()
+    /// Returns whether [`Self::record_handshake`] has been called.
+    pub(super) fn has_connected(&self) -> bool {
+        lock(&self.incarnations).heard_at.is_some()
     }
 
-    /// Returns whether the next server to accept a connection may have replaced one, or has been down.
-    pub(super) fn are_possible(&self) -> bool {
-        self.are_visible()
-            || lock(&self.incarnations).failed_at.is_some() && !self.is_identity_hidden.load(Ordering::Relaxed)
+    /// Records that the master replied to a request. `write` is set if the reply shows whether it accepts writes.
+    pub(super) fn record_reply(&self, sent_at: Instant, write: Option<Write>, now: impl FnOnce() -> Instant) {
+        let mut incarnations = lock(&self.incarnations);
+        incarnations.heard_at = incarnations.heard_at.map(|at| at.max(sent_at));
+        incarnations.failed_at.take_if(|failed_at| *failed_at < sent_at);
+        // An idle session can read a reply long after its server was replaced.
+        if let Some(period) = incarnations.grace_period.as_mut().filter(|period| period.began_at() <= sent_at)
+            && let Some(write) = write
+        {
+            period.record_write(write, now());
+        }
+    }
+
+    /// Records that a connection attempt failed, unless the master was heard from after the attempt's `start`.
+    pub(super) fn record_outage(&self, start: Instant) {
+        let mut incarnations = lock(&self.incarnations);
+        if incarnations.heard_at.is_none_or(|heard_at| heard_at <= start) {
+            incarnations.failed_at = incarnations.failed_at.max(Some(start));
+        }
+    }
+
+    /// Records that a cluster node is unreachable, or that no node served `key`.
+    pub(super) fn record_cluster_outage(&self, key: Option<&[u8]>, now: Instant) {
+        let mut incarnations = lock(&self.incarnations);
+        if incarnations.slot_outages.record(key, now) {
+            incarnations.begin_incarnation(Evidence::Outage);
+        }
+    }
+
+    /// Records that a cluster accepted a write to `key`.
+    pub(super) fn record_cluster_write(&self, key: &[u8], now: Instant) {
+        let mut incarnations = lock(&self.incarnations);
+        if incarnations.slot_outages.includes(key, || now) {
+            incarnations.end_slot_outages(now);
+        }
+    }
+
+    /// Returns whether the next handshake could show a restart: by a new identity, or by a young server after an outage.
+    pub(super) fn needs_identity(&self) -> bool {
+        let incarnations = lock(&self.incarnations);
+        match incarnations.identity {
+            Identity::Unknown => incarnations.failed_at.is_some(),
+            Identity::Visible => true,
+            Identity::Hidden => false,
+        }
     }
 
     /// Returns the number of restarts and failovers that this process has noticed.
@@ -136,17 +249,46 @@ impl Restarts {
         lock(&self.incarnations).current
     }
 
-    /// Returns when the grace period ends, if one is in progress.
-    pub fn grace_ends_at(&self, now: impl FnOnce() -> Instant) -> Option<Instant> {
-        lock(&self.incarnations).grace_ends_at.filter(|&end| now() < end)
+    /// Returns whether the latest restart is only assumed, because of an outage.
+    #[must_use]
+    pub fn is_assumed(&self) -> bool {
+        lock(&self.incarnations).evidence == Evidence::Outage
     }
 
-    /// Logs that a call waits for the grace period to end, once for each.
-    pub fn log_grace_period(&self) {
-        if std::mem::take(&mut lock(&self.incarnations).is_grace_unlogged) {
-            let why = format!("new leases wait up to {GRACE_PERIOD:?}, so that holders can restore their locks");
-            self.log.push(Level::Warning, format!("Redis at {} restarted or failed over; {why}", self.log.name));
+    /// Returns when the grace period ends, if one is in progress and the server has accepted a write.
+    pub(super) fn grace_ends_at(&self, now: impl FnOnce() -> Instant) -> Option<Instant> {
+        lock(&self.incarnations).grace_period?.ends_at().filter(|&end| now() < end)
+    }
+
+    /// Returns whether the master must not grant a new lease on `key`: in a grace period, or before one can start.
+    pub fn withholds(&self, key: &[u8], now: impl Fn() -> Instant) -> bool {
+        let incarnations = lock(&self.incarnations);
+        let is_in_grace_period = incarnations.grace_period.is_some_and(|period| period.is_in_progress(now()));
+        is_in_grace_period || incarnations.slot_outages.includes(key, now)
+    }
+
+    /// Records that a call waits for the grace period, and logs that once for each period. Returns when the period
+    /// ends, or `None` if it is already over.
+    pub fn record_delayed_call(&self, now: Instant) -> Option<Instant> {
+        let Incarnations { grace_period, evidence, .. } = &mut *lock(&self.incarnations);
+        let period = grace_period.as_mut()?;
+        period.record_write(Write::Accepted, now); // the call's dry run may have been sent just before the period began
+        let end = period.ends_at().filter(|&end| now < end)?;
+        if period.record_delayed_call() {
+            let event = match evidence {
+                Evidence::NewIdentity => "restarted or failed over",
+                Evidence::Outage => "may have restarted or failed over",
+            };
+            let effect = format!("new leases wait up to {GRACE_PERIOD:?}, so that holders can restore their locks");
+            self.log.push(Level::Warning, format!("Redis at {} {event}; {effect}", self.log.name));
         }
+        Some(end)
+    }
+
+    /// Returns by how much the latest grace period prolongs the timeout of a call that began at `start`.
+    #[must_use]
+    pub fn delay_since(&self, start: Instant) -> Duration {
+        lock(&self.incarnations).grace_period.map_or(Duration::ZERO, |period| period.delay_since(start))
     }
 }
 
@@ -162,84 +304,189 @@ mod tests {
         ServerIdentity { run_id: run_id.into(), uptime: Duration::from_secs(uptime), promotion: None }
     }
 
-    /// Returns whether `successor` starts a grace period at `now`, if its predecessor last replied at 1000.
-    fn starts_grace_period(successor: &ServerIdentity, now: u64) -> bool {
-        let mut incarnations = Incarnations::default();
-        incarnations.record(&server("predecessor", 500), at(1000));
-        incarnations.record(successor, at(now));
-        assert_eq!(incarnations.current, 1, "holders check their leases in either case");
-        incarnations.grace_ends_at.is_some()
-    }
-
-    #[test]
-    fn only_recent_restart_starts_grace_period() {
-        assert!(starts_grace_period(&server("restarted", 59), 2000));
-        assert!(!starts_grace_period(&server("restarted", 61), 2000));
-    }
-
-    #[test]
-    fn only_recent_failover_starts_grace_period() {
-        let promotion = Some(Promotion { id: "id".into(), age: Duration::ZERO });
-        let promoted = ServerIdentity { promotion, ..server("promoted", 500) };
-        assert!(starts_grace_period(&promoted, 1059));
-        assert!(!starts_grace_period(&promoted, 1061));
-    }
-
     fn promoted(run_id: &str, promotion_id: &str) -> ServerIdentity {
         let promotion = Some(Promotion { id: promotion_id.into(), age: Duration::ZERO });
         ServerIdentity { promotion, ..server(run_id, 9000) }
     }
 
+    fn address(port: u16) -> Address {
+        Address::Tcp { host: "host".into(), port }
+    }
+
+    fn fresh() -> Restarts {
+        Restarts::new(MasterLog::default())
+    }
+
     /// Returns what a process knows after it connected to a long-running server "a" at 1000 s.
-    fn connected() -> Incarnations {
-        let mut incarnations = Incarnations::default();
-        assert_eq!(connect(&mut incarnations, &server("a", 500), 1000), (0, false));
-        incarnations
+    fn connected() -> Restarts {
+        let restarts = fresh();
+        assert_eq!(connect(&restarts, &server("a", 500), 1000), (0, false));
+        restarts
+    }
+
+    /// Like [`connected`], for a server that hides its identity.
+    fn connected_blindly() -> Restarts {
+        let restarts = fresh();
+        assert_eq!(handshake(&restarts, 1, None, 1000), (0, false));
+        restarts
+    }
+
+    fn after_outage(restarts: Restarts, seconds: u64) -> Restarts {
+        restarts.record_outage(at(seconds));
+        restarts
+    }
+
+    fn connect(restarts: &Restarts, server: &ServerIdentity, seconds: u64) -> (u32, bool) {
+        handshake(restarts, 1, Some(server), seconds)
     }
 
     /// Records a handshake. Returns the incarnation, and whether a grace period starts.
-    fn connect(incarnations: &mut Incarnations, server: &ServerIdentity, seconds: u64) -> (u32, bool) {
-        incarnations.record(server, at(seconds));
-        (incarnations.current, incarnations.grace_ends_at == Some(at(seconds).after(GRACE_PERIOD)))
+    fn handshake(restarts: &Restarts, port: u16, server: Option<&ServerIdentity>, seconds: u64) -> (u32, bool) {
+        restarts.record_handshake(&address(port), server, at(seconds));
+        (restarts.incarnation(), has_just_started(restarts, seconds))
+    }
+
+    fn has_just_started(restarts: &Restarts, seconds: u64) -> bool {
+        restarts.record_reply(at(seconds), Some(Write::Accepted), || at(seconds));
+        restarts.grace_ends_at(|| at(seconds)) == Some(at(seconds).after(GRACE_PERIOD))
+    }
+
+    #[test]
+    fn only_recent_restart_starts_grace_period() {
+        assert_eq!(connect(&connected(), &server("restarted", 59), 2000), (1, true));
+        assert_eq!(connect(&connected(), &server("restarted", 61), 2000), (1, false));
+    }
+
+    #[test]
+    fn only_recent_failover_starts_grace_period() {
+        assert_eq!(connect(&connected(), &promoted("b", "1"), 1059), (1, true));
+        assert_eq!(connect(&connected(), &promoted("b", "1"), 1061), (1, false));
     }
 
     #[test]
     fn first_contact_needs_grace_period_only_after_outage() {
-        let after_outage = |seconds| Incarnations { failed_at: Some(at(seconds)), ..Incarnations::default() };
         for new in [server("a", 0), promoted("a", "1")] {
-            assert_eq!(connect(&mut Incarnations::default(), &new, 1000), (0, false));
-            assert_eq!(connect(&mut after_outage(999), &new, 1000), (0, true));
-            assert_eq!(connect(&mut after_outage(900), &new, 1000), (0, false));
+            assert_eq!(connect(&fresh(), &new, 1000), (0, false));
+            assert_eq!(connect(&after_outage(fresh(), 999), &new, 1000), (0, true));
+            assert_eq!(connect(&after_outage(fresh(), 900), &new, 1000), (0, false));
         }
-        assert_eq!(connect(&mut after_outage(999), &server("a", 500), 1000), (0, false), "only the network was down");
+        let old = server("a", 500);
+        assert_eq!(connect(&after_outage(fresh(), 999), &old, 1000), (0, false), "only the network was down");
     }
 
     #[test]
     fn dropped_connection_is_no_restart() {
-        let mut incarnations = Incarnations { failed_at: Some(at(1001)), ..connected() };
-        assert_eq!(connect(&mut incarnations, &server("a", 502), 1002), (0, false));
+        assert_eq!(connect(&after_outage(connected(), 1001), &server("a", 502), 1002), (0, false));
     }
 
     #[test]
-    fn slow_load_does_not_use_up_grace_period() {
-        let mut incarnations = Incarnations { failed_at: Some(at(1099)), ..connected() };
-        assert_eq!(connect(&mut incarnations, &server("b", 90), 1100), (1, true));
+    fn any_other_server_after_outage_starts_grace_period() {
+        let slow_to_load = server("b", 90);
+        assert_eq!(connect(&after_outage(connected(), 1099), &slow_to_load, 1100), (1, true));
+        let standby = server("b", 9000);
+        assert_eq!(connect(&after_outage(connected(), 1001), &standby, 1002), (1, true));
     }
 
     #[test]
     fn servers_behind_proxy_need_no_grace_period() {
-        let mut incarnations = connected();
-        assert_eq!(connect(&mut incarnations, &server("b", 30), 1001), (1, false));
-        assert_eq!(connect(&mut incarnations, &server("a", 502), 1002), (1, false));
-        assert_eq!(connect(&mut incarnations, &server("b", 32), 1003), (1, false));
+        let restarts = connected();
+        assert_eq!(connect(&restarts, &server("b", 30), 1001), (1, false));
+        assert_eq!(connect(&restarts, &server("a", 502), 1002), (1, false));
+        assert_eq!(connect(&restarts, &server("b", 32), 1003), (1, false));
     }
 
     #[test]
     fn failing_over_and_back_counts_twice() {
-        let mut incarnations = connected();
-        assert_eq!(connect(&mut incarnations, &promoted("b", "1"), 1010), (1, true));
-        assert_eq!(connect(&mut incarnations, &promoted("a", "2"), 1020), (2, true));
-        assert_eq!(connect(&mut incarnations, &promoted("a", "2"), 1030), (2, false));
-        assert_eq!(connect(&mut incarnations, &server("a", 9000), 5000), (2, false), "it has forgotten its promotion");
+        let restarts = connected();
+        assert_eq!(connect(&restarts, &promoted("b", "1"), 1010), (1, true));
+        assert_eq!(connect(&restarts, &promoted("a", "2"), 1020), (2, true));
+        assert_eq!(connect(&restarts, &promoted("a", "2"), 1030), (2, false));
+        assert_eq!(connect(&restarts, &server("a", 9000), 5000), (2, false), "it has forgotten its promotion");
+    }
+
+    #[test]
+    fn oldest_server_is_forgotten_first() {
+        let restarts = connected();
+        for number in (1..=MAX_KNOWN_SERVERS).chain([MAX_KNOWN_SERVERS - 1, 1]) {
+            connect(&restarts, &server(&number.to_string(), 500), 1001);
+        }
+        assert_eq!(restarts.incarnation(), 1000);
+        assert_eq!(connect(&restarts, &server("a", 500), 1002), (1001, false));
+    }
+
+    #[test]
+    fn visible_identity_is_always_asked_for() {
+        let restarts = connected();
+        restarts.record_hidden_identity();
+        assert_eq!(restarts.identity(), Identity::Visible);
+    }
+
+    #[test]
+    fn without_identity_only_outage_counts_as_restart() {
+        assert_eq!(handshake(&connected_blindly(), 1, None, 1010), (0, false));
+        assert_eq!(handshake(&after_outage(connected_blindly(), 1009), 1, None, 1010), (1, true));
+        assert_eq!(handshake(&after_outage(connected_blindly(), 1009), 1, None, 1070), (1, false));
+    }
+
+    #[test]
+    fn reply_disproves_only_earlier_outage() {
+        for (sent_at, expected) in [(1004, (1, true)), (1006, (0, false))] {
+            let restarts = after_outage(connected_blindly(), 1005);
+            restarts.record_reply(at(sent_at), None, || at(1007));
+            assert_eq!(handshake(&restarts, 1, None, 1010), expected);
+        }
+        assert_eq!(handshake(&after_outage(connected_blindly(), 999), 1, None, 1010), (0, false));
+    }
+
+    #[test]
+    fn new_address_counts_as_outage() {
+        assert_eq!(handshake(&connected_blindly(), 2, None, 1059), (1, true));
+        assert_eq!(handshake(&connected_blindly(), 2, None, 1061), (1, false));
+    }
+
+    #[test]
+    fn frequent_outages_leave_time_for_leases() {
+        let restarts = connected_blindly();
+        let starts_period = |&seconds: &u64| {
+            restarts.record_outage(at(seconds));
+            handshake(&restarts, 1, None, seconds).1
+        };
+        assert_eq!((1001..1030).filter(starts_period).collect::<Vec<_>>(), [1001, 1013, 1025]);
+    }
+
+    #[test]
+    fn old_reply_does_not_start_the_clock() {
+        let restarts = connected();
+        restarts.record_handshake(&address(1), Some(&server("b", 0)), at(1010));
+        restarts.record_reply(at(1001), Some(Write::Accepted), || at(1011));
+        assert!(restarts.withholds(b"r", || at(1020)));
+    }
+
+    #[test]
+    fn slot_outage_affects_other_slots_only_when_it_ends() {
+        let restarts = fresh();
+        for seconds in 1000..1005 {
+            restarts.record_cluster_outage(Some(b"down"), at(seconds));
+            restarts.record_cluster_outage(Some(b"also down"), at(seconds));
+            restarts.record_cluster_write(b"up", at(seconds));
+            assert!(restarts.withholds(b"down", || at(seconds)) && !restarts.withholds(b"up", || at(seconds)));
+        }
+        assert_eq!(restarts.incarnation(), 1);
+        assert!(!restarts.withholds(b"down", || at(1064)), "the outage is no longer recent");
+
+        restarts.record_cluster_write(b"down", at(1005));
+        assert!(restarts.withholds(b"up", || at(1006)));
+        assert!(!restarts.withholds(b"also down", || at(1007)));
+    }
+
+    #[test]
+    fn slots_that_recover_late_prolong_grace_period_briefly() {
+        let restarts = fresh();
+        let starts_period = |&seconds: &u64| {
+            restarts.record_cluster_outage(Some(b"r"), at(seconds));
+            restarts.record_cluster_write(b"r", at(seconds));
+            has_just_started(&restarts, seconds)
+        };
+        assert_eq!((1000..1015).filter(starts_period).collect::<Vec<_>>(), [1000, 1001, 1002, 1014]);
     }
 }

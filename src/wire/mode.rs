@@ -37,6 +37,16 @@ impl Mode {
         }
     }
 
+    /// Builds the [`script::DRY_RUN`] of [`Self::acquire`]. A reader ignores waiting writers.
+    #[must_use]
+    pub fn dry_run(self, resource: &[u8], lock_value: &[u8]) -> Cmd {
+        let stored_value = match self {
+            Self::Exclusive => lock_value,
+            Self::Shared => shared::MARKER,
+        };
+        redis::cmd("EVAL").arg(script::DRY_RUN).arg(1).arg(resource).arg(stored_value).take()
+    }
+
     /// Builds the command that ensures that at least `ttl_ms` milliseconds remain on `resource`, if held with
     /// `lock_value`. [`script::parse_extension`] parses the reply.
     #[must_use]

@@ -51,6 +51,20 @@ def cluster(clusters_by_kind, kind):
 
 
 @pytest.fixture
+def make_cluster(kind):
+    """Starts clusters for this test only."""
+    clusters = []
+
+    def start(*args, **options):
+        clusters.append(Cluster(kind, *args, **options))
+        return clusters[-1]
+
+    yield start
+    for cluster in clusters:
+        cluster.stop()
+
+
+@pytest.fixture
 def add_tls_proxy(authority):
     """Puts TLS in front of a server."""
     fronts = []

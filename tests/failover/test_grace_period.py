@@ -7,9 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import LockLost, Redlock
+from redlock import Redlock
 from support.locks import HANG_TIMEOUT, TTL, take, warm
-from support.restarts import GRACE_PERIOD, LONG_TTL, RESTART
+from support.restarts import GRACE_PERIOD, LONG_TTL, USER_WITHOUT_INFO, as_user, grace_periods, lock_once
 from support.servers import wait_until
 from support.topology import replicate
 
@@ -17,15 +17,6 @@ from support.topology import replicate
 @pytest.fixture
 def server(spawn):
     return spawn()
-
-
-def grace_periods(caplog):
-    """The number of logged grace periods."""
-    return sum("new leases wait" in message for message in caplog.messages)
-
-
-def lock_once(dlm):
-    take(dlm, timeout=HANG_TIMEOUT).release()
 
 
 def commands(server):
@@ -113,6 +104,22 @@ def test_no_wait_after_restart_of_minority(servers, caplog):
     assert grace_periods(caplog) == 0
 
 
+@pytest.mark.slow
+def test_wait_does_not_log_earlier_restart_of_another_server(spawn, caplog):
+    earlier, *later = servers = [spawn() for _ in range(3)]
+    dlm = Redlock([server.url for server in servers])
+    warm(dlm, servers)
+    earlier.restart()
+    warm(dlm, servers)
+    time.sleep(GRACE_PERIOD)
+    for server in later:
+        server.restart()
+    lock_once(dlm)
+    waits = [message for message in caplog.messages if "new leases wait" in message]
+    assert waits
+    assert not any(f":{earlier.port}" in message for message in waits)
+
+
 @pytest.mark.timing
 def test_no_wait_behind_proxy_with_several_servers(spawn, make_proxy, caplog):
     servers = [spawn(), spawn()]
@@ -129,8 +136,10 @@ def test_no_wait_behind_proxy_with_several_servers(spawn, make_proxy, caplog):
 
 
 @pytest.mark.timing
-def test_held_leases_cost_healthy_server_nothing(interface, server):
-    dlm = interface.manager([server])
+@pytest.mark.parametrize("has_info", [True, False])
+def test_held_leases_cost_healthy_server_nothing(interface, spawn, has_info):
+    server = spawn(*USER_WITHOUT_INFO)
+    dlm = interface.manager([server if has_info else as_user(server)])
     leases = [take(dlm, f"r{number}", ttl=LONG_TTL) for number in range(20)]
     before = commands(server), server.info("total_connections_received")
     time.sleep(1)
@@ -141,10 +150,11 @@ def test_held_leases_cost_healthy_server_nothing(interface, server):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("has_info", [True, False])
 @pytest.mark.parametrize("fault", ["closes connections", "flaps"])
-def test_unsteady_server_causes_no_storm(server, make_proxy, caplog, fault):
-    proxy = make_proxy(server)
-    dlm = Redlock([proxy.url])
+def test_unsteady_server_causes_no_storm(spawn, make_proxy, caplog, fault, has_info):
+    proxy = make_proxy(spawn(*USER_WITHOUT_INFO))
+    dlm = Redlock([proxy.url if has_info else as_user(proxy).url])
     leases = [take(dlm, f"r{number}", ttl=LONG_TTL) for number in range(20)]
     start = time.monotonic()
     while time.monotonic() < start + 1.2:
@@ -174,32 +184,3 @@ def test_surplus_idle_connections_are_closed_while_lease_is_held(server):
 
         assert count_connections() > 2
         wait_until(lambda: count_connections() <= 2, 30)
-
-
-# -- a hidden identity -------------------------------------------------------------------------------------------------
-
-
-def assert_restart_goes_unnoticed(url, server, caplog):
-    """A restart causes neither a restoration nor a wait, and the next check finds the loss."""
-    dlm = Redlock([url])
-    with pytest.raises(LockLost) as caught, dlm.mutex("r", ttl=LONG_TTL) as lease:
-        server.restart()
-        take(dlm, "other", timeout=HANG_TIMEOUT).release()
-        assert not lease.owned()
-        time.sleep(0.5)
-        assert server.get("r") is None
-    assert RESTART not in str(caught.value)
-    assert grace_periods(caplog) == 0
-
-
-@pytest.mark.slow
-def test_user_without_info_permission(spawn, caplog):
-    server = spawn("--user", "app", "on", ">secret", "~*", "&*", "+@all", "-info")
-    assert_restart_goes_unnoticed(f"redis://app:secret@{server.host}:{server.port}", server, caplog)
-    assert server.admin.acl_log() == []
-
-
-@pytest.mark.check
-@pytest.mark.linux("twemproxy")
-def test_twemproxy(server, twemproxy, caplog):
-    assert_restart_goes_unnoticed(twemproxy(server), server, caplog)

@@ -17,7 +17,16 @@ from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from support.command import command, urls
 from support.locks import HANG_TIMEOUT, assert_refused, held
 from support.programs import Program, source_of
-from support.restarts import GRACE_PERIOD, LONG_TTL, RESTART, cut_off, stranger
+from support.restarts import (
+    ASSUMED_RESTART,
+    GRACE_PERIOD,
+    LONG_TTL,
+    RESTART,
+    USER_WITHOUT_INFO,
+    as_user,
+    cut_off,
+    stranger,
+)
 from support.servers import wait_until
 from support.topology import GOSSIP, SERVICE, Sentinel, replicate
 
@@ -111,7 +120,7 @@ def contest(*places, expected=RESTART, **options):
 @pytest.fixture
 def pair(spawn):
     """A master and its replica."""
-    master, replica = spawn(), spawn()
+    master, replica = spawn(*USER_WITHOUT_INFO), spawn(*USER_WITHOUT_INFO)
     replicate(master, replica)
     return master, replica
 
@@ -241,16 +250,103 @@ def test_proxy_that_closes_connections_during_outage(spawn, make_proxy):
         server.start()
 
 
+@pytest.mark.timing
+def test_server_that_rejects_writes_after_restart(spawn):
+    server = spawn("--min-replicas-to-write", "1")
+    server.admin.config_set("min-replicas-to-write", 0)
+    with contest(server):
+        server.restart()
+        time.sleep(GRACE_PERIOD + 1)
+        server.admin.config_set("min-replicas-to-write", 0)
+
+
+@pytest.mark.timing
+def test_many_leases_are_restored_within_grace_period(spawn, make_proxy):
+    server = spawn()
+    network = make_proxy(server)
+    dlm = Redlock([network.url])
+    mutexes = [dlm.mutex(f"r{number}", ttl=LONG_TTL) for number in range(2000)]
+    assert all(mutex.acquire() for mutex in mutexes)
+    network.delay = 0.02
+    server.restart()
+    wait_until(lambda: server.admin.dbsize() == len(mutexes), GRACE_PERIOD, "the restored keys")
+    network.delay = 0
+    sent = b"".join(link.sent for link in network.links[1:])
+    assert sent[: sent.index(b"\r\nSET\r\n")].count(b"EVAL") < len(mutexes) / 2, "the checks before the first SET"
+    for mutex in mutexes:
+        with pytest.raises(LockLost):
+            mutex.release()
+
+
+# -- a hidden identity -------------------------------------------------------------------------------------------------
+
+
+def restart_slowly(server):
+    """Stay down for long enough that a holder fails to reconnect."""
+    server.kill()
+    time.sleep(0.5)
+    server.start()
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("host", ["threads", "asyncio", "blocked loop"])
+def test_restart_without_info_permission(spawn, host):
+    server = spawn(*USER_WITHOUT_INFO)
+    with contest(as_user(server), expected=ASSUMED_RESTART, host=host):
+        restart_slowly(server)
+
+
+@pytest.mark.timing
+def test_restart_without_info_command(spawn, make_proxy):
+    server = spawn("--rename-command", "INFO", "")
+    with contest(make_proxy(server), expected=ASSUMED_RESTART):
+        restart_slowly(server)
+
+
+@pytest.mark.timing
+def test_restart_after_info_was_denied_once(spawn):
+    server = spawn()
+    with contest(server, expected="Redis lost the key"):
+        server.admin.execute_command("ACL SETUSER default -info")
+        server.admin.client_kill_filter(_type="normal", skipme=True)
+        time.sleep(1)
+        server.restart()
+
+
+# -- a cluster ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("shards, expected", [(1, ASSUMED_RESTART), (3, "")])
+def test_restart_of_cluster_node(make_cluster, shards, expected):
+    cluster = make_cluster(shards, node_timeout=30_000)
+    with contest(cluster, expected=expected):
+        cluster.owner("r").restart()
+        cluster.wait_until_up()
+
+
+@pytest.mark.timing
+def test_failover_of_cluster_node(make_cluster):
+    cluster = make_cluster(replicas=3, spread=True)
+    master = cluster.owner("r")
+    replica = cluster.nodes[3 + cluster.nodes.index(master)]
+    cut_off(replica)
+    with contest(cluster, expected=""):
+        master.kill()
+        wait_until(lambda: replica.info("role") == "master", GOSSIP)
+        cluster.wait_until_up()
+
+
 # -- failovers to a replica that has missed the keys -------------------------------------------------------------------
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("promotion_delay", [0, 1.5])
-def test_failover_behind_one_address(pair, make_proxy, promotion_delay):
+@pytest.mark.parametrize("promotion_delay, has_info", [(0, True), (1.5, True), (1.5, False)])
+def test_failover_behind_one_address(pair, make_proxy, promotion_delay, has_info):
     master, replica = pair
     address = make_proxy(master)
     cut_off(replica)
-    with contest(address):
+    with contest(address if has_info else as_user(address)):
         master.kill()
         address.repoint(replica)
         time.sleep(promotion_delay)
@@ -258,15 +354,29 @@ def test_failover_behind_one_address(pair, make_proxy, promotion_delay):
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("is_master_killed, host", [(True, "threads"), (False, "threads"), (False, "blocked loop")])
-def test_sentinel_failover(kind, pair, is_master_killed, host):
+def test_failover_to_standby_that_was_never_a_replica(spawn, make_proxy):
+    master, standby = spawn(), spawn()
+    address = make_proxy(master)
+    wait_until(lambda: standby.info("uptime_in_seconds") >= 4)
+    with contest(address):
+        master.kill()
+        time.sleep(0.5)
+        address.repoint(standby)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    "is_master_killed, host, login",
+    [(True, "threads", ""), (False, "threads", ""), (False, "blocked loop", ""), (False, "threads", "app:secret@")],
+)
+def test_sentinel_failover(kind, pair, is_master_killed, host, login):
     """A master that stays up also keeps the holder's connection open."""
     master, replica = pair
     sentinel = Sentinel(kind, master, None)
     try:
         wait_until(lambda: [each["flags"] for each in sentinel.admin.sentinel_slaves(SERVICE)] == ["slave"], GOSSIP)
         cut_off(replica)
-        service = SimpleNamespace(url=f"redis+sentinel://{sentinel.host}:{sentinel.port}/{SERVICE}")
+        service = SimpleNamespace(url=f"redis+sentinel://{login}{sentinel.host}:{sentinel.port}/{SERVICE}")
         with contest(service, host=host):
             if is_master_killed:
                 master.kill()

@@ -10,6 +10,7 @@ use strum::{EnumDiscriminants, EnumIter};
 
 use crate::simulation::network::Packet;
 use crate::simulation::plan::{Plan, log_uniform, one_of, resource_names};
+use crate::simulation::server::master::{NOREPLICAS, OOM};
 use crate::simulation::steps_wall_clock;
 use crate::simulation::time::{FOREVER, MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
@@ -44,6 +45,10 @@ pub enum Fault {
     FlushScripts { master: usize },
     /// A master rejects `SET` with `-OOM`.
     OutOfMemory { master: usize, duration: Nanos },
+    /// A master that has lost its data rejects writes with `-NOREPLICAS`, until its replicas have reconnected.
+    NoReplicas { master: usize, duration: Nanos },
+    /// A master keeps running, but a load balancer resets its connections and refuses new ones.
+    Unreachable { master: usize, duration: Nanos },
     /// A master's clock jumps.
     ClockJump { master: usize, by: i64 },
     /// An operator deletes all locks on the running masters.
@@ -229,15 +234,24 @@ impl World {
             Fault::Suspend { client, duration } => self.suspend(client, duration),
             Fault::SetWallClock { client, by } => self.set_wall_clock(client, by),
             Fault::FlushScripts { master } => self.nodes[master].master.flush_scripts(),
-            Fault::OutOfMemory { master, duration } => {
-                self.nodes[master].full_until = now + duration;
-                self.nodes[master].master.is_out_of_memory = true;
+            Fault::OutOfMemory { master, duration } => self.reject_writes(master, OOM, duration),
+            Fault::NoReplicas { master, duration } => self.reject_writes(master, NOREPLICAS, duration),
+            Fault::Unreachable { master, duration } => {
+                self.drop_connections(master, Some(&Packet::Reset));
+                self.nodes[master].down_until = self.nodes[master].down_until.max(now + duration);
                 self.mark_master_faulty(master, now + duration);
-                self.schedule_in(duration, Event::Recover { master });
             }
             Fault::ClockJump { master, by } => self.nodes[master].master.clock.step(by),
             Fault::Delete => self.delete_locks(),
         }
+    }
+
+    fn reject_writes(&mut self, master: usize, error: &'static [u8], duration: Nanos) {
+        let until = self.now() + duration;
+        self.nodes[master].rejects_writes_until = until;
+        self.nodes[master].master.write_rejection = Some(error);
+        self.mark_master_faulty(master, until);
+        self.schedule(until, Event::Recover { master });
     }
 
     /// Deletes all locks on the running masters.
@@ -276,7 +290,7 @@ impl World {
         let now = self.now();
         let node = &mut self.nodes[master];
         node.master.loading = now < node.loading_until;
-        node.master.is_out_of_memory = now < node.full_until;
+        node.master.write_rejection.take_if(|_| now >= node.rejects_writes_until);
         if node.serves(now) {
             self.serve_all(master);
         }

@@ -67,6 +67,8 @@ pub struct Plan {
     pub has_spurious_pushes: bool,
     /// Which masters send no notifications of changed keys.
     pub untracked: Vec<bool>,
+    /// Whether the masters deny `INFO`.
+    pub hides_identities: bool,
     /// The fraction of notifications that are lost.
     pub lost_pushes: f64,
     /// The fraction of notifications that are late, by up to [`MAX_PUSH_DELAY`].
@@ -178,6 +180,7 @@ impl Plan {
             send_buffer_bytes: if random.random_bool(0.1) { random.random_range(20..=200) } else { SEND_BUFFER_BYTES },
             has_spurious_pushes: random.random_bool(0.2),
             untracked,
+            hides_identities: false,
             lost_pushes: one_of(random, &[0.0, 0.0, 0.1, 0.5, 1.0]),
             late_pushes: 0.1,
             resources: random.random_range(1..=3),

@@ -60,8 +60,11 @@ pub enum Scenario {
     /// A series of faults, each of which hits a minority of three or five masters, and heals in time for the next.
     /// Callers race for long leases just as each fault begins.
     RollingFaults,
-    /// Some or all masters restart without their data, while callers wait for long, renewed leases.
+    /// Some or all masters restart without their data, while callers wait for long, renewed leases. In some runs, the
+    /// masters hide their identities, or reject writes after the restart.
     EmptyRestarts,
+    /// The masters hide their identities, and are unreachable again and again without restarting.
+    FlakyNetwork,
 }
 
 impl Plan {
@@ -84,6 +87,7 @@ impl Plan {
             15 if self.is_small() => Scenario::SimultaneousCallers,
             16 if self.is_small() => Scenario::EmptyRestarts,
             17 => Scenario::Deletions,
+            18 if self.is_small() && self.seed % (4 * CYCLE) == 18 => Scenario::FlakyNetwork,
             _ => Scenario::Random,
         }
     }
@@ -112,6 +116,7 @@ impl Plan {
             Scenario::MovingQuorum => self.draw_moving_quorum(random),
             Scenario::RollingFaults => self.draw_rolling_faults(random),
             Scenario::EmptyRestarts => self.draw_empty_restarts(random),
+            Scenario::FlakyNetwork => self.draw_flaky_network(random),
         }
     }
 
@@ -379,26 +384,55 @@ impl Plan {
         self.use_fast_network(random);
         self.clients.truncate(3);
         self.set_workers(|| random.random_range(1..=2));
+        self.hides_identities = random.random_bool(0.3);
+        let rejects_writes = random.random_bool(0.3);
         // With the longer TTLs, the next regular renewal would be too late for the grace period.
-        self.ttl_ms = log_uniform(random, 3000, 15_000);
+        self.ttl_ms = log_uniform(random, if rejects_writes { 12_000 } else { 3000 }, 15_000);
         self.renews = 1.0;
         self.retry_delay = log_uniform(random, 100, 1000) * MS;
         self.timeout = random.random_bool(0.9).then_some(2 * self.ttl_ms * MS);
         self.operations = 10;
 
         let ttl = self.ttl_ms * MS;
-        for _ in 0..2 {
+        // Limit (failover.md): without an identity, a restart soon after another gets no grace period, and one that no
+        // connection attempt fails on is missed.
+        let (waves, shortest) = if self.hides_identities { (1, 600 * MS) } else { (2, MS) };
+        for _ in 0..waves {
             let mut at = self.faults.last().map_or(0, |&(at, _)| at + ttl) + random.random_range(0..ttl);
             let interval = one_of(random, &[0, 0, 100 * MS, 2 * SECOND]);
             let mut masters: Vec<_> = (0..self.masters.len()).collect();
             masters.shuffle(random);
             let count = random.random_range(1..=2 * masters.len());
             for master in masters.into_iter().take(count) {
-                let duration = log_uniform(random, MS, ttl / 4);
+                let duration = log_uniform(random, shortest, if rejects_writes { ttl / 8 } else { ttl / 4 });
                 self.faults.push((at, Fault::Kill { master, duration, loses_data: true }));
+                if rejects_writes {
+                    let duration = duration + random.random_range(SECOND..4 * SECOND);
+                    self.faults.push((at, Fault::NoReplicas { master, duration }));
+                }
                 self.end = at + ttl;
                 at += interval;
             }
+        }
+    }
+
+    fn draw_flaky_network(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.hides_identities = true;
+        self.clients.truncate(1);
+        self.set_workers(|| 1);
+        self.ttl_ms = 1000;
+        self.timeout = Some(SECOND);
+        self.retry_delay = 100 * MS;
+        self.cancels = 0.0;
+        self.min_think_time = 100 * MS;
+        self.operations = usize::MAX;
+        self.end = 20 * SECOND;
+
+        let duration = random.random_range(200 * MS..=400 * MS);
+        let interval = random.random_range(SECOND..=2 * SECOND);
+        for at in (1..self.end / interval).map(|number| number * interval) {
+            self.faults.extend((0..self.masters.len()).map(|master| (at, Fault::Unreachable { master, duration })));
         }
     }
 

@@ -84,6 +84,9 @@ impl World {
                 let result = if *granted { state(resource, lock_value) } else { "refused".to_owned() };
                 format!("set {} to {} for {ttl_ms} ms: {result}", text(resource), text(lock_value))
             }
+            CommandEffect::DryRun { lock, would_grant } => {
+                format!("dry run of {}: {}", text(&lock.resource), if *would_grant { "free" } else { "refused" })
+            }
             CommandEffect::Get { resource, value } => format!("get {}: {}", text(resource), text_or_nil(value)),
             CommandEffect::Extended { resource, lock_value, found, .. } => {
                 format!(

@@ -109,7 +109,8 @@ pub struct Node {
     pub down_until: Nanos,
     pub unpowered_until: Nanos,
     pub loading_until: Nanos,
-    pub full_until: Nanos,
+    /// When `Master::write_rejection` is cleared.
+    pub rejects_writes_until: Nanos,
 }
 
 impl Node {
@@ -260,13 +261,14 @@ impl World {
         for (index, plan) in self.plan.masters.iter().enumerate() {
             let mut master = Master::new(index, plan.kind, Clock::new(&self.true_time, plan.ppm, SECOND));
             master.tracks = !self.plan.untracked[index];
+            master.hides_identity = self.plan.hides_identities;
             self.nodes.push(Node {
                 master,
                 frozen_until: 0,
                 down_until: 0,
                 unpowered_until: 0,
                 loading_until: 0,
-                full_until: 0,
+                rejects_writes_until: 0,
             });
         }
         for index in 0..self.plan.clients.len() {

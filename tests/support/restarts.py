@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 import itertools
+import time
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from redlock import Redlock
 
+from .locks import HANG_TIMEOUT, take
 from .servers import wait_until
 
 if TYPE_CHECKING:
+    import pytest
+
     from .locks import HasUrl
     from .servers import Server
 
 GRACE_PERIOD = 2.0  # seconds
 LONG_TTL = 120  # seconds; no renewal is due during a test, so only a restart explains one
 RESTART = "restart or failover"  # part of the message of a loss
+ASSUMED_RESTART = "may have restarted"  # part of that message, and of the log, where no identity shows a restart
+
+# Server arguments for a user who lacks INFO, as under the stock ACL rules of some providers.
+USER_WITHOUT_INFO = ("--user", "app", "on", ">secret", "~*", "&*", "+@all", "-@dangerous")
 
 _NUMBERS = itertools.count()
 
@@ -23,6 +32,23 @@ _NUMBERS = itertools.count()
 def stranger(*places: HasUrl, **options: Any) -> Redlock:
     """A manager with its own pool. Like a new process, it knows nothing about these servers."""
     return Redlock([f"{place.url}?client_name=stranger{next(_NUMBERS)}" for place in places], **options)
+
+
+def as_user(place: Any) -> Any:
+    """The address of a server or a proxy, for the user of `USER_WITHOUT_INFO`."""
+    return SimpleNamespace(url=f"redis://app:secret@{place.host}:{place.port}")
+
+
+def grace_periods(caplog: pytest.LogCaptureFixture) -> int:
+    """The number of logged grace periods."""
+    return sum("new leases wait" in message for message in caplog.messages)
+
+
+def lock_once(dlm: Any, name: str = "r") -> float:
+    """Acquire and release a mutex, and return how many seconds that took."""
+    start = time.monotonic()
+    take(dlm, name, timeout=HANG_TIMEOUT).release()
+    return time.monotonic() - start
 
 
 def restart_until_restored(server: Server, lease: Any) -> None:

@@ -225,6 +225,11 @@ class Cluster:
         known = [each for each in _ask(node, "CLUSTER NODES").values() if "handshake" not in each["flags"]]
         return info["cluster_state"] == "ok" and len(known) == len(self.nodes)
 
+    def wait_until_up(self) -> None:
+        """Wait until every running node serves keys."""
+        running = [node for node in self.nodes if node.alive]
+        wait_until(lambda: all(_ask(node, "CLUSTER INFO")["cluster_state"] == "ok" for node in running), GOSSIP)
+
     def identity(self, node: Server) -> str:
         """The ID of a node in the cluster."""
         return _text(_run(node, "MYID"))

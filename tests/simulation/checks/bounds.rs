@@ -73,8 +73,8 @@ impl Plan {
         let delay_with_jitter = self.retry_delay * 11 / 10;
         // Limit (failover.md): every call but `lock()` waits out a grace period, whatever its timeout. That takes one
         // failed round, and the attempt then starts over.
-        let has_restart =
-            self.faults.iter().any(|(_, fault)| matches!(fault, Fault::Kill { .. } | Fault::PowerCut { .. }));
+        let is_restart = |(_, fault): &(_, Fault)| matches!(fault, Fault::Kill { .. } | Fault::PowerCut { .. });
+        let has_restart = self.hides_identities || self.faults.iter().any(is_restart);
         let grace = if has_restart { round + as_nanos(GRACE_PERIOD) } else { 0 };
         match request.retry {
             Retry::Count(attempts) => attempts * (MAX_ROUNDS_PER_ATTEMPT * round + delay_with_jitter),

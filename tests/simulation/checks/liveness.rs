@@ -13,7 +13,7 @@ use crate::simulation::checks::bounds::{MAX_ROUNDS_PER_ATTEMPT, ROUNDING, with_c
 use crate::simulation::checks::history::{Op, Start};
 use crate::simulation::network::MAX_PACKET_GAP;
 use crate::simulation::scenarios::Scenario;
-use crate::simulation::time::{MS, Nanos};
+use crate::simulation::time::{MS, Nanos, SECOND};
 use crate::simulation::world::World;
 
 /// The round trips to open a connection, including a handshake that falls back to RESP2, with a tuned margin.
@@ -166,12 +166,29 @@ impl World {
         if self.plan.scenario == Scenario::SimultaneousCallers {
             self.check_races();
         }
+        if self.plan.scenario == Scenario::FlakyNetwork {
+            self.check_leases_between_outages();
+        }
         if self.plan.scenario == Scenario::HighLatency && self.stats.acquisitions == 0 {
             // Limit (design.md): callers that lock different sets of names can keep splitting the votes.
             let ops = self.ops_where(|call| !self.competed_with_other_names(call));
             if !ops.is_empty() {
                 self.violation(Violation::NoProgressAtHighLatency, &ops, "no lock was acquired in the whole run");
             }
+        }
+    }
+
+    /// Checks that the only caller, who never stops, got a lock at least every few seconds.
+    fn check_leases_between_outages(&mut self) {
+        // A lock's TTL, its leftover key, a grace period, and an outage on either side of that.
+        const LONGEST_GAP: Nanos = 8 * SECOND;
+        let is_acquired =
+            |call: &&Op| call.lock_values.last().is_some_and(|last| self.history.rounds[last].is_acquired);
+        let acquisitions = self.history.ops.iter().filter(is_acquired).map(|call| call.wait.end);
+        let times: Vec<_> = [0].into_iter().chain(acquisitions).chain([self.plan.end]).collect();
+        if let Some(gap) = times.windows(2).find(|gap| gap[1] > gap[0] + LONGEST_GAP) {
+            let what = format!("no lock was acquired from {} ms to {} ms", gap[0] / MS, gap[1] / MS);
+            self.violation(Violation::OutagesBlockLeases, &self.ops_where(|_| true), &what);
         }
     }
 

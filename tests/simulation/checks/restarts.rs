@@ -6,7 +6,8 @@
 //! - The lease is renewed. Outside a `with` block, or with `max_hold`, it keeps others out only until its deadline.
 //!   Once the holder was told of the loss, it keeps them out for one more TTL.
 //! - No caller that ignores the grace period got a key during that period. Such a caller uses `lock()`, or its process
-//!   had not used the master before the restart.
+//!   had not used the master before the restart. If the master hides its identity, it is any caller whose process did
+//!   not fail to connect during the outage.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +30,7 @@ use crate::simulation::world::{Event, World};
 pub struct Restarts {
     /// The operations with a renewed lease that has not been released, and that meets the preconditions.
     protected: BTreeSet<usize>,
-    /// By master, the clients that had not used it before its latest restart.
+    /// By master, the clients that cannot tell that its latest restart was one.
     strangers: BTreeMap<usize, BTreeSet<usize>>,
     /// When each holder that stays in its block was told of its loss.
     told_at: BTreeMap<usize, Nanos>,
@@ -42,18 +43,26 @@ impl World {
     /// Records a fault of [`Scenario::EmptyRestarts`].
     pub fn record_restart_fault(&mut self, fault: &Fault) {
         let Fault::Kill { master, .. } = *fault else {
-            self.history.restarts.has_other_fault = true;
+            self.history.restarts.has_other_fault |= !matches!(fault, Fault::NoReplicas { .. });
             return;
         };
         let conns = self.conns.iter().zip(&self.history.conns);
         let used = conns.filter(|(conn, sent)| conn.master == master && !sent.answered_sets.is_empty());
         let users: BTreeSet<_> = used.map(|(conn, _)| conn.client).collect();
-        let strangers = (0..self.clients.len()).filter(|client| !users.contains(client)).collect();
+        let is_stranger = |client: &usize| self.plan.hides_identities || !users.contains(client);
+        let strangers = (0..self.clients.len()).filter(is_stranger).collect();
         self.history.restarts.strangers.insert(master, strangers);
 
         // Limit (guarantees.md): the other rules about holders assume that no master loses a key.
         for resource in resource_names(self.plan.resources) {
             self.record_deleted(resource);
+        }
+    }
+
+    /// Records that `client` has learned that `master` refuses connections.
+    pub fn record_refused_connection(&mut self, client: usize, master: usize) {
+        if let Some(strangers) = self.history.restarts.strangers.get_mut(&master) {
+            strangers.remove(&client);
         }
     }
 
@@ -77,7 +86,8 @@ impl World {
         let Some(strangers) = self.history.restarts.strangers.get(&master) else { return };
         let call = &self.history.ops[op];
         let ignores_grace_period = matches!(call.retry, Retry::Count(_)) || strangers.contains(&call.client);
-        let is_early = self.now() < self.nodes[master].loading_until + as_nanos(GRACE_PERIOD);
+        let writable_at = self.nodes[master].loading_until.max(self.nodes[master].rejects_writes_until);
+        let is_early = self.now() < writable_at + as_nanos(GRACE_PERIOD);
         if ignores_grace_period && is_early && call.is_waiting() {
             let ops = &self.history.ops;
             self.history.restarts.protected.retain(|&holder| !ops[holder].resources.iter().any(|own| own == resource));
@@ -129,7 +139,8 @@ impl World {
 
     /// Schedules the checks that a restored key is removed after its release, or else expires.
     pub fn schedule_removal_of_restored_key(&mut self, op: usize) {
-        if self.history.leases[&op].lease.with(|state| state.cause()) == Some(Cause::Restart) {
+        let cause = self.history.leases[&op].lease.with(|state| state.cause());
+        if matches!(cause, Some(Cause::Restart | Cause::PossibleRestart)) {
             self.schedule_in(self.plan.time_to_repair(), Event::CheckRestoredKeyRemoved { op });
             self.schedule_expiry_of_restored_key(op);
         }

@@ -1,7 +1,7 @@
 //! Recognizes the commands that acquire, extend and release a lock.
 
 use redlock::wire::queue;
-use redlock::wire::script::SHORTEN;
+use redlock::wire::script::{DRY_RUN, SHORTEN};
 
 use crate::simulation::server::master::number;
 use crate::simulation::server::read_lock_script::ReadLockCall;
@@ -49,6 +49,7 @@ pub fn parse_release(command: &Command) -> Option<LockId> {
         return (call.action == b"leave").then(|| LockId::new(call.lock, call.lock_value));
     }
     match *words(command) {
+        [b"EVAL" | b"EVALSHA", script, ..] if script == DRY_RUN.as_bytes() => None,
         [b"DELIFEQ", resource, lock_value] | [b"EVAL" | b"EVALSHA", _, b"1", resource, lock_value] => {
             Some(LockId::new(resource, lock_value))
         }

@@ -3,7 +3,7 @@
 use redlock::wire::fence::{ACQUIRE, BUMP};
 
 use crate::simulation::server::commands::LockId;
-use crate::simulation::server::master::{CommandEffect, Master, OOM, number};
+use crate::simulation::server::master::{CommandEffect, Master, number};
 use crate::simulation::server::resp::{bulk, integer};
 use crate::simulation::time::{MS, Nanos, SECOND};
 
@@ -65,8 +65,8 @@ impl Master {
                 CommandEffect::Set { resource, lock_value, granted: false, ttl_ms },
             );
         }
-        if self.is_out_of_memory {
-            return (OOM.to_vec(), CommandEffect::Rejected);
+        if let Some(error) = self.write_rejection {
+            return (error.to_vec(), CommandEffect::Rejected);
         }
         let farthest = (self.time_us() + MINUTE_US).max(floor + 1_000_000);
         let accepted = script.accepts(token, floor) && token <= farthest;

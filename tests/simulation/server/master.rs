@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use redlock::wire::script::{EXTEND, SHORTEN, UNLOCK, UNTRACK};
+use redlock::wire::script::{DRY_RUN, EXTEND, SHORTEN, UNLOCK, UNTRACK};
 use redlock::wire::shared::MARKER;
 
 use crate::simulation::server::commands::LockId;
@@ -13,7 +13,8 @@ use crate::simulation::server::resp::{Command, Protocol, bulk, integer};
 use crate::simulation::time::{Clock, MS, Nanos, SECOND};
 
 pub const OOM: &[u8] = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n";
-const NOPERM: &[u8] = b"-NOPERM User caller has no permissions to run the 'client|tracking' command\r\n";
+pub const NOREPLICAS: &[u8] = b"-NOREPLICAS Not enough good replicas to write.\r\n";
+const NOPERM: &[u8] = b"-NOPERM User caller has no permissions to run this command\r\n";
 
 /// The mutant extension script, which does not compare the lock value.
 const REVIVE: &[u8] = b"redis.call('set', KEYS[1], ARGV[1], 'px', ARGV[2]) return ARGV[1]";
@@ -46,6 +47,8 @@ impl Kind {
 pub enum CommandEffect {
     /// `SET NX`, or the script that does the same with a token: whether the key was set, and for how many milliseconds.
     Set { resource: Vec<u8>, lock_value: Vec<u8>, granted: bool, ttl_ms: u64 },
+    /// A dry run, with the value that the acquisition would store.
+    DryRun { lock: LockId, would_grant: bool },
     /// `GET`: the value that was there.
     Get { resource: Vec<u8>, value: Option<Vec<u8>> },
     /// An extension: the lock value that was found, and the TTL in milliseconds if that value matches.
@@ -84,7 +87,10 @@ pub struct Master {
     pub kind: Kind,
     pub clock: Clock,
     pub loading: bool,
-    pub is_out_of_memory: bool,
+    /// The error reply to every command that would create a key, if there is one.
+    pub write_rejection: Option<&'static [u8]>,
+    /// Whether `INFO` is denied.
+    pub hides_identity: bool,
     /// Whether the queue script is unable to create wake-up keys.
     pub denies_wake_keys: bool,
     /// Whether the master supports client tracking.
@@ -108,7 +114,8 @@ impl Master {
             kind,
             clock,
             loading: false,
-            is_out_of_memory: false,
+            write_rejection: None,
+            hides_identity: false,
             denies_wake_keys: false,
             tracks: true,
             readers: BTreeMap::new(),
@@ -274,6 +281,7 @@ impl Master {
             [b"CLIENT", b"TRACKING" | b"CACHING", ..] if !self.tracks => (NOPERM.to_vec(), CommandEffect::Rejected),
             [b"HELLO", ..] if self.kind == Kind::Redis5 => unknown("HELLO"),
             [b"HELLO", ref rest @ ..] => (self.hello(rest, protocol), CommandEffect::Other),
+            [b"INFO", _] if self.hides_identity => (NOPERM.to_vec(), CommandEffect::Rejected),
             [b"INFO", b"server"] => (protocol.text(&self.info_server()), CommandEffect::Other),
             [b"INFO", b"replication"] => (protocol.text("# Replication\r\nrole:master\r\n"), CommandEffect::Other),
             [b"SELECT" | b"CLIENT", ..] => (b"+OK\r\n".to_vec(), CommandEffect::Other),
@@ -296,6 +304,7 @@ impl Master {
             }
             [b"DELIFEQ", resource, lock_value] if self.kind == Kind::Valkey9 => self.release(resource, lock_value),
             [b"EVAL", b"return 1", b"0"] => (integer(1), CommandEffect::Other),
+            [b"EVAL", text, b"1", resource, value] if text == DRY_RUN.as_bytes() => self.dry_run(resource, value),
             [b"EVAL", text, b"1", resource, lock_value] => {
                 if text == b"return redis.call('del', KEYS[1])" {
                     return self.delete(resource, lock_value);
@@ -323,8 +332,8 @@ impl Master {
     }
 
     fn set(&mut self, resource: &[u8], lock_value: &[u8], ttl_ms: u64, protocol: Protocol) -> (Vec<u8>, CommandEffect) {
-        if self.is_out_of_memory {
-            return (OOM.to_vec(), CommandEffect::Rejected);
+        if let Some(error) = self.write_rejection {
+            return (error.to_vec(), CommandEffect::Rejected);
         }
         let granted = !self.store.contains_key(resource);
         let resource = resource.to_vec();
@@ -334,6 +343,18 @@ impl Master {
         }
         let reply = if granted { b"+OK\r\n".to_vec() } else { protocol.nil() };
         (reply, CommandEffect::Set { resource, lock_value, granted, ttl_ms })
+    }
+
+    fn dry_run(&mut self, resource: &[u8], stored_value: &[u8]) -> (Vec<u8>, CommandEffect) {
+        if let Some(error) = self.write_rejection {
+            return (error.to_vec(), CommandEffect::Rejected);
+        }
+        if !self.store.contains_key(resource) {
+            self.changed.insert(resource.to_vec()); // the script sets and deletes the key
+        }
+        let would_grant = self.value(resource).is_none_or(|value| value == stored_value);
+        let lock = LockId::new(resource, stored_value);
+        (integer(would_grant.into()), CommandEffect::DryRun { lock, would_grant })
     }
 
     /// `SET PX`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use redlock::wire::queue::{SCRIPT, wake_key};
 
-use crate::simulation::server::master::{Master, OOM, number};
+use crate::simulation::server::master::{Master, number};
 use crate::simulation::server::resp::{Command, integer};
 
 const TTL_MS: u64 = 1000;
@@ -91,8 +91,8 @@ impl Master {
     pub fn run_queue_script(&mut self, call: &QueueCall<'_>) -> Vec<u8> {
         let own_key = wake_key(call.queue, call.ticket);
         if call.action == b"refresh" {
-            if self.is_out_of_memory {
-                return OOM.to_vec();
+            if let Some(error) = self.write_rejection {
+                return error.to_vec();
             }
             if call.can_be_woken() && !self.denies_wake_keys && self.ttl_ms(&own_key).is_none() {
                 self.store(&own_key, b"", WAKE_KEY_TTL_MS);

@@ -2,7 +2,7 @@
 
 use redlock::wire::shared::{MARKER, SCRIPT};
 
-use crate::simulation::server::master::{CommandEffect, Master, OOM, number};
+use crate::simulation::server::master::{CommandEffect, Master, number};
 use crate::simulation::server::resp::{Command, Protocol, bulk, integer};
 
 /// The script mutants, as `(original, replacement)`.
@@ -52,7 +52,9 @@ impl Master {
         let found = writer.clone().or_else(|| is_reader.then(|| lock_value.clone()));
         let text = found.as_deref().map_or_else(|| protocol.nil(), bulk);
         match call.action {
-            b"close" | b"join" if self.is_out_of_memory => (OOM.to_vec(), CommandEffect::Rejected),
+            b"close" | b"join" if self.write_rejection.is_some() => {
+                (self.write_rejection.unwrap().to_vec(), CommandEffect::Rejected)
+            }
             b"close" if is_gated && !is_own_gate => (protocol.nil(), CommandEffect::Other),
             b"close" => {
                 self.store(

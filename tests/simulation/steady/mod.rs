@@ -30,6 +30,7 @@ use crate::simulation::acquire::acquire;
 use crate::simulation::client::driver::drift_ms;
 use crate::simulation::host::lock;
 use crate::simulation::plan::{log_uniform, one_of};
+use crate::simulation::server::master::OOM;
 use crate::simulation::steady::network::Network;
 use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 
@@ -298,7 +299,7 @@ impl SteadyPlan {
 
     fn set_fault(self, network: &mut Network, fault: Option<SteadyFault>) {
         for server in &mut network.servers {
-            server.master.is_out_of_memory = fault == Some(SteadyFault::OutOfMemory);
+            server.master.write_rejection = (fault == Some(SteadyFault::OutOfMemory)).then_some(OOM);
             server.master.denies_wake_keys = fault == Some(SteadyFault::DeniedWakeKeys);
         }
         let victim = &mut network.servers[self.victim];
