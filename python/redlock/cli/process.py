@@ -38,6 +38,7 @@ _TERMINATING = _available_signals("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIG
 _INFORMATIONAL = _available_signals("SIGCHLD", "SIGWINCH")
 # Signals that Python or this module ignores. Their default handling is restored in the child.
 _RESTORED = _available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
+_INTERRUPTS = {signal.SIGINT, signal.SIGQUIT}
 _BACKGROUND_IO_STOPS = _available_signals("SIGTTIN", "SIGTTOU")  # stop a background process that uses the terminal
 _JOB_CONTROL_STOPS = (*_available_signals("SIGTSTP"), *_BACKGROUND_IO_STOPS)
 
@@ -209,10 +210,10 @@ class Child:
                 raise
             # The file may be a script without a `#!` line, which only a shell can run.
             self.group = _spawn(["/bin/sh", "-c", 'exec "$0" "$@"', *argv], environment, terminal)
+        terminal.lend(self.group)  # first, because a program may check only once whether it is in the foreground
         if terminal.can_lend:
             with contextlib.suppress(OSError):  # the child has left its group, or no process can be started
                 self._listener = InterruptListener(self.group)
-        terminal.lend(self.group)
 
     def send_signal(self, number: int) -> None:
         """Send a signal to the child's whole process group."""
@@ -294,8 +295,9 @@ class Child:
 
 
 def _classify_exit(code: int, group_signals: set[int]) -> Ending:
-    """Return how a child exited. A child that succeeds after SIGINT, SIGQUIT or SIGHUP has survived that signal."""
-    if signal.SIGTERM in group_signals or (code != 0 and group_signals & {signal.SIGINT, signal.SIGQUIT}):
+    """Return how a child exited. It has survived SIGINT, SIGQUIT or SIGHUP if it succeeds, or dies of another signal."""
+    has_obeyed_interrupt = group_signals & _INTERRUPTS and (code > 0 or -code in _INTERRUPTS)
+    if signal.SIGTERM in group_signals or has_obeyed_interrupt:
         return Ending.STOPPED
     if code < 0 or (code != 0 and signal.SIGHUP in group_signals):
         return Ending.CRASHED

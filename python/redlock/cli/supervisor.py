@@ -38,7 +38,7 @@ class Exit(NamedTuple):
 
 
 class _Phase(enum.Enum):
-    """The phase of a job, which only advances in declaration order."""
+    """The phase of a job."""
 
     RUNNING = enum.auto()
     """The child has not exited."""
@@ -80,6 +80,8 @@ class Supervisor:
                 child.resume()
             for number in signals.wait(self._time_until_next_check()):
                 child.forward_signal(number)
+                if number == signal.SIGTERM and self._phase is _Phase.TERMINATING and self._cause is None:
+                    self._drain()  # what looked like a crash was the start of a shutdown
             child.reap()
 
         if self._phase in {_Phase.TERMINATING, _Phase.KILLING}:
@@ -119,7 +121,7 @@ class Supervisor:
     def _advance(self) -> None:
         """Take the steps that follow from the child's exit, or from the time."""
         if self._phase is _Phase.RUNNING and self._child.ending is Ending.STOPPED:
-            self._phase, self._due_at = _Phase.DRAINING, now() + _ANNOUNCE_DELAY
+            self._drain()
         if self._phase is _Phase.RUNNING and self._child.ending is Ending.CRASHED:
             self._out.info(f"{self._name}: a signal ended the command; terminating its other processes")
             self._terminate(None, since=now())
@@ -130,6 +132,9 @@ class Supervisor:
             self._phase, self._due_at = _Phase.KILLING, now() + _KILL_TIMEOUT
         if self._phase is _Phase.KILLING:
             self._child.send_signal(signal.SIGKILL)
+
+    def _drain(self) -> None:
+        self._phase, self._due_at = _Phase.DRAINING, now() + _ANNOUNCE_DELAY
 
     def _terminate(self, cause: Cause | None, *, since: float) -> None:
         """Send the group SIGTERM, and schedule SIGKILL for ``--kill-after`` from ``since``."""

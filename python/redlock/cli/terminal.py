@@ -5,8 +5,8 @@ import os
 import signal
 import sys
 
-# Waits for the end of its input, and then exits with 1 if Ctrl-C or Ctrl-\ has sent it a signal.
-_LISTENER = "import os, signal; os.read(0, 1); os._exit(bool(signal.sigpending() & {signal.SIGINT, signal.SIGQUIT}))"
+# Waits for the end of its input, and then exits with 130 if Ctrl-C or Ctrl-\ has sent it a signal.
+_LISTENER = "import os, signal as s; os.read(0, 1); os._exit(130 if s.sigpending() & {s.SIGINT, s.SIGQUIT} else 0)"
 
 
 class Terminal:
@@ -79,4 +79,4 @@ class InterruptListener:
             _, status = os.waitpid(self._pid, 0)
         except OSError:  # the listener was killed, and has been reaped
             return False
-        return os.waitstatus_to_exitcode(status) == 1
+        return os.waitstatus_to_exitcode(status) == 128 + signal.SIGINT
