@@ -112,21 +112,66 @@ def test_slow_server_gets_every_renewal_and_no_errors():
     release(leases)
 
 
-def test_failing_minority_does_not_take_a_thread_per_lease():
+def test_queued_renewals_skip_failing_minority(monkeypatch):
+    monkeypatch.setattr("redlock._core.process.now", lambda: 1.0)  # so that the pool does not grow
     servers = MemoryServers(3)
     dlm = Redlock(servers)
     leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(LEASES)]
     servers[0].fail()
-    take(dlm).release()
-    errors = dlm.stats().servers[0].errors
+    busy = Gate(servers[1])
+    make_due(leases[:THREADS])
+    wait_until(lambda: len(busy.threads) == THREADS, HANG_TIMEOUT)
+    make_due(leases[THREADS:])
+    other = take(Redlock(MemoryServers(1)), ttl=TTL)
+    make_due([other])
+    wait_for_renewal([other])  # so the other renewals are queued
+
     hung = Gate(servers[0])
-    for lease in leases:
-        make_due([lease])
-        wait_until(lambda: lease.name in hung.names or lease.remaining > TTL / 2)  # noqa: B023
-    assert len(hung.threads) <= THREADS
-    assert dlm.stats().servers[0].errors == errors
+    busy.opened.set()
+    wait_until(lambda: sum(lease.remaining > TTL / 2 for lease in leases) >= LEASES - THREADS, HANG_TIMEOUT / 2)
+    assert dlm.stats().servers[0].errors <= THREADS, "a skipped server has not failed"
     hung.opened.set()
     wait_for_renewal(leases)
+    release([*leases, other])
+
+
+@pytest.mark.slow
+def test_hung_renewals_do_not_keep_recovered_server_from_being_asked():
+    hanging, recovering, _ = servers = MemoryServers(3)
+    dlm = Redlock(servers)
+    later, *hung = (take(dlm, f"r{number}", ttl=TTL) for number in range(THREADS + 10))
+    gate = Gate(hanging)
+    make_due(hung)
+    wait_until(lambda: len(gate.names) == len(hung), HANG_TIMEOUT / 2)
+    del hanging.eval
+
+    recovering.fail()
+    make_due([later])
+    wait_for_renewal([later])
+    recovering.recover()
+    asked = Gate(recovering)
+    asked.opened.set()
+    make_due([later])
+    wait_for_renewal([later])
+    assert len(asked.names) == 1
+    gate.opened.set()
+    wait_for_renewal(hung)
+    release([later, *hung])
+
+
+@pytest.mark.timing
+def test_brief_stall_does_not_take_a_thread_per_lease(masters):
+    client = custom_client(masters(1)[0], is_async=False, max_connections=1000)
+    dlm = Redlock([client])
+    leases = [take(dlm, f"r{number}", ttl=6) for number in range(3000)]
+    gate = Gate(client)
+    time.sleep(2)
+    stalled = len(gate.threads)
+    gate.opened.set()
+    time.sleep(6)
+    assert dlm.stats().lost == 0
+    assert stalled <= 5 * THREADS
+    del client.eval
     release(leases)
 
 

@@ -27,8 +27,11 @@ logger = logging.getLogger("redlock")
 # Seconds that the uWSGI master waits for a new thread to start.
 THREAD_START_TIMEOUT = 1.0
 MAX_WORKERS = 32
-# In seconds. Much longer than a call takes when all workers compete for the GIL, or the pool would grow under load.
-BLOCKED_AFTER = 0.05
+# Slow calls get enough workers for this many calls per second. Beyond that, the workers compete for the GIL, and more
+# of them would be slower still.
+MIN_CALL_RATE = 1000
+STUCK_AFTER = 0.5  # seconds
+_REVIEW_INTERVAL = 0.05  # seconds
 _WORKERS: "WeakValueDictionary[object, Workers]" = WeakValueDictionary()  # a pool lasts while it has threads
 
 
@@ -93,8 +96,8 @@ def _bootstrap(target: Callable[[], object], name: str, on_started: Callable[[],
 class Workers:
     """A pool of daemon threads. ``ThreadPoolExecutor`` would delay exit, and reject work in exit handlers.
 
-    Up to :data:`MAX_WORKERS` calls run at a time, but a call that has blocked for :data:`BLOCKED_AFTER` no longer
-    counts. Fast calls therefore share a few threads, and a slow or hung call holds up no other.
+    Fast calls share :data:`MAX_WORKERS` threads. Slow calls get as many as :data:`MIN_CALL_RATE` requires, and a call
+    that has taken :data:`STUCK_AFTER` no longer counts, so a slow or hung call holds up no other for long.
 
     A signal handler may raise in :meth:`submit` or re-enter it, so the pool has no locks, and its claims expire.
     """
@@ -103,6 +106,7 @@ class Workers:
         self._name = name
         self._queue: deque[tuple[str, object, Callable[[], object]]] = deque()
         self._busy_since: dict[object, float] = {}  # for each worker, when its current call began
+        self._call_times: deque[float] = deque(maxlen=MAX_WORKERS // 2)  # in seconds, of the latest calls
         self._next_review_at = 0.0
 
     @staticmethod
@@ -111,9 +115,9 @@ class Workers:
         key = (name, os.getpid(), native_thread_starter(), *map(id, clients or ()))
         return _WORKERS.setdefault(key, Workers(name))
 
-    def is_crowded(self) -> bool:
-        """Return whether calls are queued, or blocked ones have pushed the pool beyond its limit."""
-        return bool(self._queue) or len(self._busy_since) > MAX_WORKERS
+    def has_backlog(self) -> bool:
+        """Return whether calls are waiting for a worker."""
+        return bool(self._queue)
 
     def submit(self, text: str, lease: object, function: Callable[[], object], *, may_block: bool = True) -> None:
         """Queue a :func:`call_and_log_errors`. If a thread cannot be started, a caller that may block does the work."""
@@ -124,10 +128,21 @@ class Workers:
             if may_block:
                 self._work(object())
 
-    def _add_workers(self, wanted: int) -> None:
-        """Start as many of the ``wanted`` workers as the limit allows, and schedule a review if that is not all."""
-        cutoff = now() - BLOCKED_AFTER
-        vacancies = MAX_WORKERS - sum(since > cutoff for since in self._busy_since.copy().values())
+    def _call_time(self) -> float:
+        """Return how long calls currently take at least. Waiting for the GIL only prolongs some of them."""
+        return min(self._call_times.copy(), default=0.0)
+
+    def _count_vacancies(self, call_time: float) -> int:
+        """Return how many workers are missing if each call takes ``call_time``. Negative if there are too many."""
+        cutoff = now() - STUCK_AFTER
+        workers = self._busy_since.copy().values()
+        for_fast_calls = MAX_WORKERS - sum(since > cutoff for since in workers)
+        for_slow_calls = int(min(call_time, STUCK_AFTER) * MIN_CALL_RATE) - len(workers)
+        return max(for_fast_calls, for_slow_calls)
+
+    def _add_workers(self, wanted: int, call_time: float = 0.0) -> None:
+        """Start up to ``wanted`` workers, and schedule a review if that is not all."""
+        vacancies = min(self._count_vacancies(call_time), 2 * MAX_WORKERS)
         for _ in range(min(wanted, vacancies)):
             worker = object()
             self._busy_since[worker] = now()
@@ -137,21 +152,24 @@ class Workers:
                 self._busy_since.pop(worker, None)
                 raise
         if wanted > vacancies and now() >= self._next_review_at:
-            self._next_review_at = now() + BLOCKED_AFTER
+            self._next_review_at = now() + _REVIEW_INTERVAL
             start_thread(self._review, self._name)
 
     def _review(self) -> None:
-        """Replace the workers that have blocked in the meantime."""
-        Latch().wait(BLOCKED_AFTER)  # `time.sleep` may be patched
+        """Add workers if calls have turned out to be slow or stuck."""
+        Latch().wait(_REVIEW_INTERVAL)  # `time.sleep` may be patched
         self._next_review_at = 0.0
         with contextlib.suppress(RuntimeError):  # the existing workers do the rest
-            self._add_workers(len(self._queue))
+            self._add_workers(len(self._queue), self._call_time())
 
     def _work(self, worker: object) -> None:
         with contextlib.suppress(IndexError):
             while True:
-                self._busy_since[worker] = now()
+                self._busy_since[worker] = started = now()
                 call_and_log_errors(*self._queue.popleft())
+                self._call_times.append(now() - started)
+                if self._count_vacancies(self._call_time()) < 0:
+                    break
         self._busy_since.pop(worker, None)
 
 
