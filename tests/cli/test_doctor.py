@@ -234,6 +234,22 @@ def test_missing_acl_commands_fail_test_lock(spawn, doctor):
     }
 
 
+def test_user_without_info_gets_only_true_statements(spawn, run, doctor):
+    server = spawn("--user", "app", "on", ">pw", "~*", "+@all", "-info")
+    url = f"redis://app:pw@127.0.0.1:{server.port}"
+    _, found = doctor(url)
+    assert {("acl", "warning", name(server)), ("run-id", "warning", name(server))} <= set(found)
+    assert "everysec" not in run("doctor", "--samples=1", url)[1]
+
+
+def test_server_without_run_id_is_not_told_to_use_restart_guard():
+    server = Facts("a", info={"aof_enabled": 0})
+    for check in ("run-id", "persistence"):
+        (finding,) = run_check(check, server)
+        assert (finding.level, "restart_guard" in finding.remedy) == ("warning", False)
+        assert "fencing tokens" in finding.remedy
+
+
 def test_acl_key_pattern_mismatch_fails_test_lock(spawn, doctor):
     server = spawn(password="pw")
     server.admin.acl_setuser("some", enabled=True, passwords=["+pw"], keys=["lock:*"], categories=["+@all"])

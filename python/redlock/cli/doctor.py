@@ -98,15 +98,21 @@ def _format_finding(finding: Finding, server_names: Sequence[str], *, color: boo
     return lines
 
 
+def _describe_aof(server: Facts) -> str:
+    """Return how often the append-only file is synced, "no" if there is none, or "?" if that is unknown."""
+    if "aof_enabled" not in server.info:
+        return "?"
+    return (server.config or {}).get("appendfsync", "?") if server.info["aof_enabled"] else "no"
+
+
 def _server_row(server: Facts) -> tuple[str, ...]:
     if server.error is not None:
         return (server.name, "-", "-", "-", "-", "-", "-", "-")
 
     info = server.info
-    config = server.config or {}
     software = " ".join(server.software) if server.software else "?"
     role = str(info.get("role", "?"))
-    aof = config.get("appendfsync", "?") if info.get("aof_enabled", 1) else "no"
+    aof = _describe_aof(server)
     memory_policy = str(info.get("maxmemory_policy", "?")) if info.get("maxmemory", 1) else "no limit"
     clock = "?" if server.offset_ms is None else f"{server.offset_ms:+.1f}ms"
     p50 = format_duration(percentile(server.round_trips_ms, 50))
