@@ -146,7 +146,7 @@ def test_grace_period_starts_with_first_accepted_write(spawn, setting):
     writable_at = time.monotonic()
     server.admin.config_set(setting, 0)
     lock_once(dlm)
-    assert time.monotonic() >= writable_at + GRACE_PERIOD or writable_at - start > GRACE_PERIOD  # or the test stalled
+    assert time.monotonic() >= writable_at + GRACE_PERIOD
 
 
 @pytest.mark.slow
