@@ -8,38 +8,46 @@ use crate::clock::Instant;
 use crate::runtime::lock;
 use crate::timing::MIN_CHECK_INTERVAL;
 
-/// The signal from the [watches](super::restore) of the masters to the renewal tasks.
+/// The signal from the [lookouts](super::lookout) of the masters to the renewal tasks.
 #[derive(Debug, Default)]
 pub(super) struct Alarm {
-    /// Notified after a restart, and whenever [`Self::suspected_at`] changes.
+    /// Notified after a restart, and whenever a suspicion is announced.
     pub(super) signal: Notify,
-    latest: Mutex<Option<Suspicion>>,
+    /// The last connection to a server has closed, and no identity shows whether it restarted.
+    pub(super) interruption: Suspicion,
+    /// Some database of a master was flushed.
+    pub(super) flush: Suspicion,
 }
 
-/// An event after which a master may lack locks, although no restart is known.
+/// A kind of event after which a master may lack locks. Leases hear of it at most once per [`MIN_CHECK_INTERVAL`].
+#[derive(Debug, Default)]
+pub(super) struct Suspicion(Mutex<Option<Announcement>>);
+
 #[derive(Debug, Clone, Copy)]
-struct Suspicion {
+struct Announcement {
     occurred_at: Instant,
     announced_at: Instant,
 }
 
-impl Alarm {
-    /// Announces an event, unless it is covered by the previous announcement or that one is too recent. The caller
-    /// must therefore keep reporting its latest event.
-    pub(super) fn report(&self, occurred_at: Instant, now: Instant) {
-        let mut latest = lock(&self.latest);
-        let is_due = |previous: Suspicion| {
+impl Suspicion {
+    /// Announces an event, unless the previous announcement covers it or is too recent. The caller must therefore keep
+    /// reporting its latest event. Returns whether the event was announced.
+    pub(super) fn report(&self, occurred_at: Instant, now: Instant) -> bool {
+        let mut latest = lock(&self.0);
+        let is_due = latest.is_none_or(|previous| {
             occurred_at > previous.occurred_at && now.since(previous.announced_at) >= MIN_CHECK_INTERVAL
-        };
-        if latest.is_none_or(is_due) {
-            *latest = Some(Suspicion { occurred_at, announced_at: now });
-            self.signal.notify_waiters();
+        });
+        if is_due {
+            *latest = Some(Announcement { occurred_at, announced_at: now });
         }
+        is_due
     }
 
-    /// Returns when the latest announced event occurred. A lease that was confirmed before then needs a check.
-    pub(super) fn suspected_at(&self) -> Instant {
-        lock(&self.latest).map(|latest| latest.occurred_at).unwrap_or_default()
+    /// Returns whether an announced event occurred after `checked_until`, and if so, advances that time.
+    pub(super) fn take_news(&self, checked_until: &mut Instant) -> bool {
+        let news = lock(&self.0).map(|latest| latest.occurred_at).filter(|at| at > checked_until);
+        *checked_until = news.unwrap_or(*checked_until);
+        news.is_some()
     }
 }
 
@@ -55,11 +63,12 @@ mod tests {
 
     #[test]
     fn announces_at_most_once_a_second() {
-        let alarm = Alarm::default();
-        let announced = [(90, 100), (200, 300), (200, 1100), (200, 5000), (5001, 5002)].map(|(occurred_at, now)| {
-            alarm.report(at(occurred_at), at(now));
-            alarm.suspected_at()
+        let (suspicion, mut checked_until) = (Suspicion::default(), at(50));
+        let checks = [(90, 100), (200, 300), (200, 1100), (200, 5000), (5001, 5002)].map(|(occurred_at, now)| {
+            suspicion.report(at(occurred_at), at(now));
+            suspicion.take_news(&mut checked_until)
         });
-        assert_eq!(announced, [90, 90, 200, 200, 5001].map(at));
+        assert_eq!(checks, [true, false, true, false, true]);
+        assert!(!suspicion.take_news(&mut at(5001)), "a later lease needs no check");
     }
 }

@@ -1,6 +1,6 @@
 //! Keeps other clients out after a restart or a failover has lost the lock of a renewed lease.
 //!
-//! 1. **Notice.** A watch keeps one connection to each master open, whose handshake reveals a
+//! 1. **Notice.** A [lookout](super::lookout) keeps one connection to each master open, whose handshake reveals a
 //!    [new incarnation](crate::master::restarts). The leases are then renewed immediately. Where no identity would
 //!    reveal one, they are also renewed after the last connection to a server has closed.
 //! 2. **Restore.** If no quorum has the lock, the lease is reported lost, because another client may have come and gone.
@@ -11,34 +11,18 @@
 //!
 //! Source: the grace period of an NFS server, in section 9.6.2 of RFC 7530.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 
 use crate::engine::Masters;
-use crate::engine::alarm::Alarm;
 use crate::engine::backfill::backfill_once;
 use crate::engine::repair_queue::{Repair, RepairKind};
 use crate::lease::Cause;
 use crate::lock_state::LockState;
-use crate::runtime::lock;
-use crate::timing::{RECONNECT_DELAY, RESTART_WATCH_INTERVAL};
 
 impl Masters {
-    /// Returns the alarm that announces each restart or failover. The masters are watched until it is dropped.
-    pub(super) fn watch_restarts(&self) -> Arc<Alarm> {
-        let mut current = lock(&self.alarm);
-        current.upgrade().unwrap_or_else(|| {
-            let alarm = Arc::default();
-            *current = Arc::downgrade(&alarm);
-            for index in 0..self.len() {
-                self.handle().spawn(watch(Weak::clone(&self.weak_self), index, Weak::clone(&current)));
-            }
-            alarm
-        })
-    }
-
     /// Returns the number of restarts and failovers that this process has noticed on all masters.
     pub(super) fn restart_count(&self) -> u32 {
         self.iter().map(|master| master.restarts().incarnation()).sum()
@@ -53,37 +37,6 @@ impl Masters {
     pub(super) fn restart_cause(&self, restarted: &[usize]) -> Cause {
         let is_assumed = restarted.iter().any(|&index| self[index].restarts().is_assumed());
         if is_assumed { Cause::PossibleRestart } else { Cause::Restart }
-    }
-}
-
-/// Reconnects to the master at `index` whenever a restart could otherwise go unnoticed, and raises `alarm` for each.
-async fn watch(masters: Weak<Masters>, index: usize, alarm: Weak<Alarm>) {
-    let Some(masters) = masters.upgrade() else { return };
-    let (master, handle) = (&masters[index], masters.handle());
-    let mut incarnation = 0;
-    let mut must_reconnect = false;
-    while alarm.strong_count() > 0 {
-        let mut delay = RESTART_WATCH_INTERVAL;
-        // The driver cannot restore a lock through a delegate.
-        if !masters.has_delegated() {
-            masters.repair_queue.poll_idle_sessions(handle.now()); // an idle session does not read its sockets
-            must_reconnect |= master.needs_reconnect();
-        }
-        if must_reconnect {
-            must_reconnect = !master.reconnect().await;
-            delay += RECONNECT_DELAY;
-        }
-
-        let previous = std::mem::replace(&mut incarnation, master.restarts().incarnation());
-        if let Some(alarm) = alarm.upgrade() {
-            if incarnation != previous {
-                alarm.signal.notify_waiters();
-            }
-            if !must_reconnect && let Some(interrupted_at) = master.interrupted_at() {
-                alarm.report(interrupted_at, handle.now());
-            }
-        }
-        handle.sleep(delay).await;
     }
 }
 

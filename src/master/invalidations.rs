@@ -20,10 +20,10 @@ use crate::wire::script::with_bulk_strings;
 #[derive(Debug, Default)]
 pub struct Invalidations {
     keys: Mutex<BTreeMap<Vec<u8>, Vec<oneshot::Sender<()>>>>,
-    /// The number of messages received on subscribed channels. Each message invalidates a sentinel's last reply.
-    pub(super) messages: AtomicUsize,
-    /// A flag that each of those messages sets.
-    pub(super) message_flag: OnceLock<Arc<AtomicBool>>,
+    /// The number of announcements received: a sentinel's messages about failovers, or a server's about flushes.
+    pub(super) announcements: AtomicUsize,
+    /// A flag that each announcement sets.
+    pub(super) announcement_flag: OnceLock<Arc<AtomicBool>>,
 }
 
 /// A pending notification that a key has changed since the last read. Dropping this value cancels the watch.
@@ -54,14 +54,19 @@ impl Invalidations {
                     self.invalidate(key);
                 }
             }
-            // The database was flushed.
-            (PushKind::Invalidate, _) => self.invalidate_all(),
-            (PushKind::Message, _) => {
-                self.messages.fetch_add(1, Ordering::Relaxed);
-                self.message_flag.get().inspect(|flag| flag.store(true, Ordering::Relaxed));
+            // Some database was flushed.
+            (PushKind::Invalidate, _) => {
+                self.record_announcement();
+                self.invalidate_all();
             }
+            (PushKind::Message, _) => self.record_announcement(),
             _ => {}
         }
+    }
+
+    fn record_announcement(&self) {
+        self.announcements.fetch_add(1, Ordering::Relaxed);
+        self.announcement_flag.get().inspect(|flag| flag.store(true, Ordering::Relaxed));
     }
 
     fn invalidate(&self, key: &Value) {

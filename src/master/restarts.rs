@@ -1,8 +1,8 @@
 //! Detects that a master restarted or failed over, by comparing each identity that a server reports with the
-//! previous one. Where the identity is hidden, and [on a cluster](super::slot_outages), an outage counts as a restart.
+//! previous one. Where the identity is hidden, and on a cluster, an outage counts as a restart.
 //!
 //! Either event begins a new *incarnation* of the master, whose holders then check their leases. A recent one also
-//! starts a [grace period](super::grace_period).
+//! starts a grace period.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

@@ -10,6 +10,7 @@ use crate::master::connection_set::ConnectionSet;
 use crate::master::duplicates::Duplicates;
 use crate::master::endpoint::Endpoint;
 use crate::master::event_log::{EventLog, MasterLog};
+use crate::master::flushes::Flushes;
 use crate::master::health::{Health, Summary};
 use crate::master::quarantine::{Guards, Quarantines};
 use crate::master::restarts::{Restarts, ServerIdentity};
@@ -52,6 +53,7 @@ impl SharedMasters {
                 connections: ConnectionSet::new(limit(endpoint)),
                 tls_fallback: TlsFallback::new(log.clone()),
                 restarts: Restarts::new(log.clone()),
+                flushes: Arc::default(),
                 quarantines: Quarantines::new(log.clone(), Arc::clone(&pool.guards)),
                 has_authenticated: AtomicBool::new(false),
                 sentinel_epoch: SentinelEpoch::default(),
@@ -79,6 +81,7 @@ pub struct SharedMaster {
     /// Whether the master is reached through redis-py.
     pub tls_fallback: TlsFallback,
     pub(super) restarts: Restarts,
+    pub(super) flushes: Arc<Flushes>,
     pub(super) quarantines: Quarantines,
     /// Set by the first handshake that gets past authentication. Never cleared.
     has_authenticated: AtomicBool,

@@ -57,7 +57,7 @@ def test_outage_restores_key_and_delays_new_leases(server, caplog):
         lock_once(dlm, "new")
         assert time.monotonic() - start >= GRACE_PERIOD
     assert all(ASSUMED_RESTART in message for message in caplog.messages if "new leases wait" in message)
-    assert server.admin.acl_log() == [], "INFO was sent again"
+    assert "info" not in {entry["object"] for entry in server.admin.acl_log()}
     assert server.keys() == set()
 
 

@@ -15,7 +15,7 @@ import pytest
 
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from support.command import command, urls
-from support.locks import HANG_TIMEOUT, assert_refused, held
+from support.locks import HANG_TIMEOUT, assert_refused, held, occupy
 from support.programs import Program, source_of
 from support.restarts import (
     ASSUMED_RESTART,
@@ -25,6 +25,7 @@ from support.restarts import (
     USER_WITHOUT_INFO,
     as_user,
     cut_off,
+    flushing,
     stranger,
 )
 from support.servers import wait_until
@@ -250,11 +251,17 @@ def test_proxy_that_closes_connections_during_outage(spawn, make_proxy):
         server.start()
 
 
+@pytest.fixture(params=[False, True], ids=["quiet", "beside flushes"])
+def neighbor(request):
+    """In one variant, flushes another database of a server all the time. That must not pass for the cause of a loss."""
+    return lambda server: flushing(server, 1) if request.param else contextlib.nullcontext()
+
+
 @pytest.mark.timing
-def test_server_that_rejects_writes_after_restart(spawn):
+def test_server_that_rejects_writes_after_restart(spawn, neighbor):
     server = spawn("--min-replicas-to-write", "1")
     server.admin.config_set("min-replicas-to-write", 0)
-    with contest(server):
+    with neighbor(server), contest(server):
         server.restart()
         time.sleep(GRACE_PERIOD + 1)
         server.admin.config_set("min-replicas-to-write", 0)
@@ -297,9 +304,9 @@ def test_restart_without_info_permission(spawn, host):
 
 
 @pytest.mark.timing
-def test_restart_without_info_command(spawn, make_proxy):
+def test_restart_without_info_command(spawn, make_proxy, neighbor):
     server = spawn("--rename-command", "INFO", "")
-    with contest(make_proxy(server), expected=ASSUMED_RESTART):
+    with neighbor(server), contest(make_proxy(server), expected=ASSUMED_RESTART):
         restart_slowly(server)
 
 
@@ -323,6 +330,22 @@ def test_restart_of_cluster_node(make_cluster, shards, expected):
     with contest(cluster, expected=expected):
         cluster.owner("r").restart()
         cluster.wait_until_up()
+
+
+@pytest.mark.timing
+def test_restart_of_cluster_node_beside_flushes(make_cluster):
+    """A cluster has one database per node, so another node is flushed. A waiter there receives the announcements."""
+    cluster = make_cluster(2, node_timeout=30_000)
+    restarted, flushed = cluster.nodes
+    name, other = cluster.key_at(restarted), cluster.key_at(flushed)
+    dlm = Redlock([cluster.url])
+    occupy([flushed], other)
+    assert_refused(dlm, other, timeout=0.3)
+    with pytest.raises(LockLost, match=ASSUMED_RESTART), flushing(flushed, 0), dlm.mutex(name, ttl=LONG_TTL) as lease:
+        time.sleep(0.5)
+        restarted.restart()
+        cluster.wait_until_up()
+        wait_until(lambda: restarted.get(name) == lease.key, GRACE_PERIOD, "the restored key")
 
 
 @pytest.mark.timing

@@ -53,6 +53,8 @@ pub enum Fault {
     ClockJump { master: usize, by: i64 },
     /// An operator deletes all locks on the running masters.
     Delete,
+    /// An operator flushes a database on all masters: the one with the locks, or another.
+    Flush { has_locks: bool },
 }
 
 /// A deliberate violation of a Redlock assumption, with or without a mitigation.
@@ -243,6 +245,7 @@ impl World {
             }
             Fault::ClockJump { master, by } => self.nodes[master].master.clock.step(by),
             Fault::Delete => self.delete_locks(),
+            Fault::Flush { has_locks } => self.flush(has_locks),
         }
     }
 
@@ -263,6 +266,22 @@ impl World {
                 self.send_invalidations(master);
             }
             self.record_deleted(resource);
+        }
+    }
+
+    fn flush(&mut self, has_locks: bool) {
+        if has_locks {
+            self.record_flush();
+            for resource in resource_names(self.plan.resources) {
+                self.record_deleted(resource);
+            }
+        }
+        self.history.refreshes.clear(); // each announcement causes a refresh
+        for master in self.masters() {
+            if has_locks {
+                self.nodes[master].master.lose_data();
+            }
+            self.announce_flush(master);
         }
     }
 

@@ -65,13 +65,19 @@ pub enum Scenario {
     EmptyRestarts,
     /// The masters hide their identities, and are unreachable again and again without restarting.
     FlakyNetwork,
+    /// The database of the locks is flushed now and then, while callers wait for long, renewed leases.
+    Flushes,
+    /// The database of the locks, or another one, is flushed all the time, while callers wait for short leases.
+    ConstantFlushes,
 }
 
 impl Plan {
     /// Chooses the scenario by the seed. The costliest scenarios give up some of their small seeds.
     pub fn choose_scenario(&self, random: &mut StdRng) -> Scenario {
         match self.seed % CYCLE {
+            0 if self.is_small() && self.seed.is_multiple_of(2 * CYCLE) => Scenario::Flushes,
             1 if self.is_small() => Scenario::BusyMachine,
+            2 if self.is_small() && self.seed % (4 * CYCLE) == 2 => Scenario::ConstantFlushes,
             3 if self.is_small() => Scenario::ClientCrashes,
             5 => Scenario::Suspends,
             6 if self.masters.len() > 2 => Scenario::ReleaseByOthers,
@@ -117,6 +123,8 @@ impl Plan {
             Scenario::RollingFaults => self.draw_rolling_faults(random),
             Scenario::EmptyRestarts => self.draw_empty_restarts(random),
             Scenario::FlakyNetwork => self.draw_flaky_network(random),
+            Scenario::Flushes => self.draw_flushes(random),
+            Scenario::ConstantFlushes => self.draw_constant_flushes(random),
         }
     }
 
@@ -434,6 +442,49 @@ impl Plan {
         for at in (1..self.end / interval).map(|number| number * interval) {
             self.faults.extend((0..self.masters.len()).map(|master| (at, Fault::Unreachable { master, duration })));
         }
+    }
+
+    fn draw_flushes(&mut self, random: &mut StdRng) {
+        self.queue_with_tracking(random);
+        // The next regular renewal would be too late for the wait after a flush.
+        self.ttl_ms = log_uniform(random, 8000, 15_000);
+        self.renews = 1.0;
+        self.timeout = Some(2 * self.ttl_ms * MS);
+        self.operations = 8;
+
+        let mut at = 0;
+        for _ in 0..3 {
+            at += random.random_range(4 * SECOND..8 * SECOND);
+            self.faults.push((at, Fault::Flush { has_locks: random.random_bool(0.8) }));
+        }
+        self.end = at + SECOND;
+    }
+
+    fn draw_constant_flushes(&mut self, random: &mut StdRng) {
+        self.queue_with_tracking(random);
+        self.clients.truncate(2);
+        self.ttl_ms = 200;
+        self.timeout = Some(60 * SECOND);
+        self.min_think_time = MS;
+        self.operations = 8;
+        self.end = SECOND;
+
+        let has_locks = random.random_bool(0.5);
+        let interval = log_uniform(random, 50, 500) * MS;
+        self.faults.extend((1..15 * SECOND / interval).map(|number| (number * interval, Fault::Flush { has_locks })));
+    }
+
+    /// Makes a few callers wait for one lock, on masters that support client tracking.
+    fn queue_with_tracking(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.clients.truncate(3);
+        self.set_workers(|| random.random_range(1..=2));
+        for master in &mut self.masters {
+            master.kind = one_of(random, &[Kind::Redis7, Kind::Valkey9]);
+        }
+        self.untracked.fill(false);
+        self.resources = 1;
+        self.retry_delay = 200 * MS;
     }
 
     /// Makes `master` unavailable to all clients, in one of the tolerated ways.

@@ -325,7 +325,11 @@ impl World {
         let random = StdRng::from_rng(&mut self.random);
         let is_loop = self.clients[client].plan.sharing == Sharing::Loop;
         let repair_queue = if is_loop { Arc::default() } else { Arc::clone(&self.clients[client].repair_queue) };
-        self.add_session(client, repair_queue, random)
+        let session = self.add_session(client, repair_queue, random);
+        if is_loop {
+            self.slots[session].session.handle().enable_remote_wake(None);
+        }
+        session
     }
 
     /// Adds a session with the given repairs and random numbers.

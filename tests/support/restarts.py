@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import threading
 import time
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
+
+import redis
 
 from redlock import Redlock
 
@@ -13,6 +17,8 @@ from .locks import HANG_TIMEOUT, take
 from .servers import wait_until
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     import pytest
 
     from .locks import HasUrl
@@ -49,6 +55,25 @@ def lock_once(dlm: Any, name: str = "r") -> float:
     start = time.monotonic()
     take(dlm, name, timeout=HANG_TIMEOUT).release()
     return time.monotonic() - start
+
+
+@contextlib.contextmanager
+def flushing(server: Server, db: int, interval: float = 0.1) -> Iterator[None]:
+    """Flush one database every ``interval`` seconds, whenever the server is up."""
+    client, is_over = server.client(db=db), threading.Event()
+
+    def flush() -> None:
+        while not is_over.wait(interval):
+            with contextlib.suppress(redis.RedisError):
+                client.flushdb()
+
+    thread = threading.Thread(target=flush)
+    thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        thread.join()
 
 
 def restart_until_restored(server: Server, lease: Any) -> None:

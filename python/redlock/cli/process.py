@@ -295,7 +295,7 @@ class Child:
 
 
 def _classify_exit(code: int, group_signals: set[int]) -> Ending:
-    """Return how a child exited. It has survived SIGINT, SIGQUIT or SIGHUP if it succeeds, or dies of another signal."""
+    """Return how a child exited. If it succeeds or dies of another signal, it has survived SIGINT or SIGQUIT."""
     has_obeyed_interrupt = group_signals & _INTERRUPTS and (code > 0 or -code in _INTERRUPTS)
     if signal.SIGTERM in group_signals or has_obeyed_interrupt:
         return Ending.STOPPED

@@ -21,8 +21,10 @@ use crate::sync::thread::{self, JoinHandle};
 use crate::sync::{Condvar, Mutex, lock};
 
 /// The maximum duration of one wait. The clock may jump during a wait, and new leases that are due later are only
-/// picked up when it returns. Tests use a much longer value, to prove that every other event wakes the thread.
-const MAX_DRIVER_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(500) };
+/// picked up when it returns, so a flush before then can go unnoticed.
+///
+/// Tests use a much longer value, to prove that every other event wakes the thread.
+const MAX_DRIVER_WAIT: Duration = if cfg!(test) { Duration::from_secs(3600) } else { Duration::from_millis(100) };
 
 /// How soon the thread checks the mailbox again after finding jobs. This saves a busy caller from waking the thread for
 /// every job.

@@ -166,6 +166,9 @@ impl World {
         if self.plan.scenario == Scenario::SimultaneousCallers {
             self.check_races();
         }
+        if self.plan.scenario == Scenario::ConstantFlushes {
+            self.check_flushes_starve_nobody();
+        }
         if self.plan.scenario == Scenario::FlakyNetwork {
             self.check_leases_between_outages();
         }

@@ -140,7 +140,14 @@ impl Leases {
             max_hold: random.random_bool(0.3).then_some(Duration::from_millis(max_hold_ms)),
             deschedules: one_of(&mut random, &[0.0, 0.0, 0.02, 0.2]),
         };
-        if matches!(plan.scenario, Scenario::ReleaseByOthers | Scenario::Overload | Scenario::EmptyRestarts) {
+        if matches!(
+            plan.scenario,
+            Scenario::ReleaseByOthers
+                | Scenario::Overload
+                | Scenario::EmptyRestarts
+                | Scenario::Flushes
+                | Scenario::ConstantFlushes
+        ) {
             workload.deschedules = 0.0;
         }
         if plan.scenario == Scenario::RollingFaults {

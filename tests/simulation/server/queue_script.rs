@@ -72,6 +72,7 @@ impl Queue {
         let first_moved = self.remove(|_, until| until < now);
         self.expiry = now + micros(TTL_MS);
         let known = self.tickets.keys().find(|(_, ticket)| ticket == call.ticket).cloned();
+        let flags = i64::from(has_wake_key) + 2 * i64::from(known.is_none());
         let place = known.unwrap_or_else(|| (now - number(call.argument).cast_signed(), call.ticket.to_vec()));
         self.tickets.insert(place, self.expiry);
         let mut woken = self.front(first_moved);
@@ -81,7 +82,7 @@ impl Queue {
         let writers_ahead = self.order().take(rank.min(MAX_FRONT)).filter(|ticket| !is_reader(ticket)).count();
         let position = if is_reader(call.ticket) { writers_ahead } else { rank };
         let ((_, head), until) = self.tickets.first_key_value().unwrap();
-        let numbers = [position.try_into().unwrap(), until - now, response_time(head), has_wake_key.into()];
+        let numbers = [position.try_into().unwrap(), until - now, response_time(head), flags];
         ([b"*4\r\n".to_vec(), numbers.map(integer).concat()].concat(), woken)
     }
 }

@@ -101,5 +101,8 @@ pub fn invalidate(resource: &[u8]) -> Vec<u8> {
     [b">2\r\n$10\r\ninvalidate\r\n*1\r\n".as_slice(), &bulk(resource)].concat()
 }
 
+/// The announcement of a flush.
+pub const FLUSH: &[u8] = b">2\r\n$10\r\ninvalidate\r\n_\r\n";
+
 /// A spurious notification.
 pub const PUSH: &[u8] = b">2\r\n$10\r\ninvalidate\r\n*1\r\n$5\r\nother\r\n";

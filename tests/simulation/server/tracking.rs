@@ -4,7 +4,7 @@
 use rand::RngExt;
 
 use crate::simulation::plan::{MAX_PUSH_DELAY, log_uniform};
-use crate::simulation::server::resp::{Command, invalidate};
+use crate::simulation::server::resp::{Command, FLUSH, invalidate};
 use crate::simulation::time::MS;
 use crate::simulation::world::{Event, World};
 
@@ -28,6 +28,16 @@ impl World {
             for conn in self.watchers(master, &resource) {
                 self.watches.remove(&(master, resource.clone(), conn));
                 self.send_invalidation(conn, &resource);
+            }
+        }
+    }
+
+    /// Announces a flush on each connection that has tracking on. The master then tracks no key.
+    pub fn announce_flush(&mut self, master: usize) {
+        self.watches.retain(|(watched_master, ..)| *watched_master != master);
+        for conn in 0..self.conns.len() {
+            if self.conns[conn].master == master && self.conns[conn].is_tracking {
+                self.push(conn, FLUSH.to_vec());
             }
         }
     }

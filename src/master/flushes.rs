@@ -1,0 +1,92 @@
+//! Learns that a master was flushed. A server announces each `FLUSHDB` and `FLUSHALL`, without naming the database, on
+//! every connection that has client tracking on.
+//!
+//! A flush is deliberate, so unlike a [restart](super::restarts), it restores no key and starts no grace period.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+use crate::clock::Instant;
+use crate::master::connection::{Connection, TrackingSupport};
+use crate::runtime::{Handle, lock};
+use crate::timing::DRAIN_INTERVAL;
+
+/// The flushes of one master, shared by all sessions of a pool.
+#[derive(Debug, Default)]
+pub struct Flushes {
+    /// Set when any connection receives an announcement. Cleared by [`Self::announced_at`].
+    is_announced: Arc<AtomicBool>,
+    announced_at: Mutex<Option<Instant>>,
+    /// Whether the server allows tracking. Once [`TrackingSupport::On`], a rejection concerns only its connection.
+    support: Mutex<TrackingSupport>,
+}
+
+impl Flushes {
+    /// Collects the announcements that `connection` receives from now on.
+    pub(super) fn add(&self, connection: &Connection) {
+        connection.flag_announcements(&self.is_announced);
+    }
+
+    /// Dates a new announcement. Called after each reply too, so that an old one does not seem to follow that reply.
+    pub(super) fn update(&self, now: impl FnOnce() -> Instant) {
+        if self.is_announced.load(Ordering::Relaxed) && self.is_announced.swap(false, Ordering::Relaxed) {
+            *lock(&self.announced_at) = Some(now());
+        }
+    }
+
+    /// Returns when this process last learned of a flush.
+    pub(super) fn announced_at(&self, now: Instant) -> Option<Instant> {
+        self.update(|| now);
+        *lock(&self.announced_at)
+    }
+
+    /// Turns tracking on for the first suitable of these open `connections`, unless one of them has it.
+    pub(super) fn subscribe(self: &Arc<Self>, connections: Vec<Connection>, handle: &Handle) {
+        if *lock(&self.support) == TrackingSupport::Rejected || connections.iter().any(Connection::expects_pushes) {
+            return;
+        }
+        let Some(connection) = connections.into_iter().find(|each| each.may_track() && !each.has_hung_up()) else {
+            return;
+        };
+        let (flushes, sleeper) = (Arc::clone(self), handle.clone());
+        handle.spawn(async move {
+            let mut result = connection.request_tracking().await;
+            if result == TrackingSupport::Requested {
+                // A proxy may close the connection instead of replying. Another thread records that a moment later.
+                sleeper.sleep(DRAIN_INTERVAL).await;
+                result = if connection.was_closed_by_server() { TrackingSupport::Rejected } else { result };
+            }
+            let mut support = lock(&flushes.support);
+            if *support != TrackingSupport::On {
+                *support = result;
+            }
+        });
+    }
+}
+
+/// How many flushes one connection had announced at some moment.
+#[derive(Debug, Clone)]
+pub struct FlushCount {
+    connection: Connection,
+    count: usize,
+}
+
+impl FlushCount {
+    /// Counts the flushes that `connection` has announced so far.
+    #[must_use]
+    pub fn of(connection: &Connection) -> Self {
+        Self { connection: connection.clone(), count: connection.announcements() }
+    }
+
+    /// Returns whether the connection has announced another flush since.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.connection.announcements() > self.count
+    }
+
+    /// Counts the flushes of the same connection again.
+    #[must_use]
+    pub fn updated(&self) -> Self {
+        Self::of(&self.connection)
+    }
+}
