@@ -30,7 +30,20 @@ impl Masters {
 
     /// Returns whether the master at `index` restarted or failed over after its last reply that showed the lock.
     pub(super) fn has_restarted(&self, lock_state: &LockState, index: usize) -> bool {
-        lock_state.at(index).predates(self[index].restarts().incarnation())
+        let (restarts, state) = (self[index].restarts(), lock_state.at(index));
+        if !self[index].is_cluster() {
+            return state.predates(restarts.incarnation());
+        }
+        let confirmed_at = lock_state.status().confirmed_at;
+        let was_interrupted = |key: &Vec<u8>| restarts.was_slot_interrupted_after(key, confirmed_at);
+        state.has_had_lock() && lock_state.resources.iter().any(was_interrupted)
+    }
+
+    /// Returns whether some server with the lock may have restarted unnoticed since the lock was confirmed.
+    pub(super) fn may_have_restarted(&self, lock_state: &LockState) -> bool {
+        let confirmed_at = lock_state.status().confirmed_at;
+        let keys = &lock_state.resources;
+        !self.iter().all(|master| keys.iter().all(|key| master.is_undisturbed_since(key, confirmed_at)))
     }
 
     /// Returns the cause of a loss on the `restarted` masters.

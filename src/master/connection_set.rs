@@ -23,7 +23,8 @@ pub struct ConnectionSet {
 /// The servers that have an open connection. Such a server has not restarted since that connection was opened.
 #[derive(Debug, Default)]
 struct Coverage {
-    addresses: Vec<Address>,
+    /// Each address, and since when it has always had a connection.
+    addresses: Vec<(Address, Instant)>,
     /// When an address was last removed.
     interrupted_at: Option<Instant>,
 }
@@ -45,8 +46,8 @@ impl ConnectionSet {
     /// Registers a new connection so that other sessions can share it.
     pub(super) fn add(&self, connection: &Connection, handle: &Handle) {
         let mut coverage = self.update_coverage(handle);
-        if !coverage.addresses.contains(connection.address()) {
-            coverage.addresses.push(connection.address().clone());
+        if coverage.addresses.iter().all(|(address, _)| address != connection.address()) {
+            coverage.addresses.push((connection.address().clone(), handle.now()));
         }
         let mut open = lock(&self.open);
         open.retain(|other| other.upgrade(handle).is_some());
@@ -58,11 +59,20 @@ impl ConnectionSet {
         self.update_coverage(handle).interrupted_at
     }
 
+    /// Returns whether `server`, or any server, has had a connection from `time` to the last [`Self::interrupted_at`].
+    pub(super) fn has_covered(&self, server: Option<&Address>, time: Instant) -> bool {
+        let is_covered =
+            |(address, since): &(Address, Instant)| *since <= time && server.is_none_or(|it| it == address);
+        lock(&self.coverage).addresses.iter().any(is_covered)
+    }
+
     fn update_coverage(&self, handle: &Handle) -> MutexGuard<'_, Coverage> {
         let mut coverage = lock(&self.coverage);
         let open = self.open(handle);
         let before = coverage.addresses.len();
-        coverage.addresses.retain(|address| open.iter().any(|each| each.address() == address && !each.has_hung_up()));
+        coverage
+            .addresses
+            .retain(|(address, _)| open.iter().any(|each| each.address() == address && !each.has_hung_up()));
         if coverage.addresses.len() < before {
             coverage.interrupted_at = Some(handle.now());
         }

@@ -3,8 +3,6 @@
 //! Holders cannot restore their keys while the server rejects all writes, as it does until its replicas have
 //! reconnected. The [`GRACE_PERIOD`] therefore counts from the first write that the server accepts.
 
-use std::time::Duration;
-
 use crate::clock::Instant;
 use crate::error::Error;
 use crate::timing::{GRACE_PERIOD, MIN_GRACE_INTERVAL, RECENT_RESTART};
@@ -33,8 +31,6 @@ impl Write {
 pub(super) struct GracePeriod {
     began_at: Instant,
     phase: Phase,
-    /// Set once a call has had to wait.
-    has_delayed_call: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +44,12 @@ enum Phase {
 
 impl GracePeriod {
     pub(super) const fn begin(now: Instant) -> Self {
-        Self { began_at: now, phase: Phase::Pending { lapses_at: now.after(RECENT_RESTART) }, has_delayed_call: false }
+        Self { began_at: now, phase: Phase::Pending { lapses_at: now.after(RECENT_RESTART) } }
+    }
+
+    /// Begins a period with a write that the server has just accepted.
+    pub(super) const fn running(now: Instant) -> Self {
+        Self { began_at: now, phase: Phase::Running { ends_at: now.after(GRACE_PERIOD) } }
     }
 
     pub(super) const fn began_at(&self) -> Instant {
@@ -75,30 +76,16 @@ impl GracePeriod {
         match (self.phase, write) {
             (Phase::Pending { lapses_at }, _) if now >= lapses_at => {}
             (Phase::Pending { .. }, Write::Rejected) => self.phase = Self::begin(now).phase,
-            (Phase::Pending { .. }, Write::Accepted) => self.count_from(now),
+            (Phase::Pending { .. }, Write::Accepted) => self.phase = Self::running(now).phase,
             (Phase::Running { .. }, _) => {}
         }
-    }
-
-    /// Makes the period count from a write that was accepted at `now`.
-    pub(super) const fn count_from(&mut self, now: Instant) {
-        self.phase = Phase::Running { ends_at: now.after(GRACE_PERIOD) };
-    }
-
-    /// Records that a call has to wait. Returns whether it is the first.
-    pub(super) const fn record_delayed_call(&mut self) -> bool {
-        !std::mem::replace(&mut self.has_delayed_call, true)
-    }
-
-    /// Returns how much of the period lies after `start`, or zero unless it has delayed some call.
-    pub(super) fn delay_since(&self, start: Instant) -> Duration {
-        let end = self.ends_at().filter(|_| self.has_delayed_call);
-        end.map_or(Duration::ZERO, |end| end.since(start).min(GRACE_PERIOD))
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn at(seconds: u64) -> Instant {
@@ -129,14 +116,5 @@ mod tests {
     fn ends_after_a_minute_without_writes() {
         assert_eq!(last_second(&[]), Some(159));
         assert_eq!(last_second(&[(101, Write::Rejected), (161, Write::Accepted)]), Some(160));
-    }
-
-    #[test]
-    fn prolongs_timeouts_only_if_it_delayed_a_call() {
-        let mut period = GracePeriod::begin(at(100));
-        period.record_write(Write::Accepted, at(100));
-        assert_eq!(period.delay_since(at(100)), Duration::ZERO);
-        assert!(period.record_delayed_call() && !period.record_delayed_call());
-        assert_eq!([90, 101, 103].map(|start| period.delay_since(at(start)).as_secs()), [2, 1, 0]);
     }
 }

@@ -14,6 +14,7 @@ use crate::master::cluster::Nodes;
 use crate::master::connection::Connection;
 use crate::master::node::Node;
 use crate::master::shared::SharedMaster;
+use crate::master::slot_outages::is_slot_outage;
 use crate::master::slots::refresh_topology;
 use crate::master::topology::address_of;
 use crate::runtime::{Handle, lock, on_heap};
@@ -106,6 +107,9 @@ impl Router {
                 return result;
             };
 
+            if is_slot_outage(&result) && self.shared.topology().is_cluster() {
+                self.shared.restarts.record_slot_interruption(resource, self.handle.now());
+            }
             if result.is_ok() {
                 routing.redirections += 1; // unreachable nodes do not count toward the limit
             }

@@ -14,7 +14,7 @@ use crate::master::event_log::{Level, MasterLog};
 use crate::master::grace_period::{GracePeriod, Write};
 use crate::master::slot_outages::SlotOutages;
 use crate::runtime::lock;
-use crate::timing::{GRACE_PERIOD, RECENT_RESTART, SLOT_RECOVERY_SPREAD};
+use crate::timing::{GRACE_PERIOD, RECENT_RESTART};
 
 /// The number of servers to remember. A proxy may have several behind one address.
 const MAX_KNOWN_SERVERS: usize = 1000;
@@ -76,7 +76,7 @@ struct Incarnations {
     known: VecDeque<(String, Option<String>)>,
     /// The address of the latest handshake. Only a sentinel changes it.
     address: Option<Address>,
-    /// The number of restarts and failovers so far.
+    /// The number of restarts and failovers so far. On a cluster, each counts for only one slot.
     current: u32,
     /// How the latest of them was noticed.
     evidence: Evidence,
@@ -87,6 +87,8 @@ struct Incarnations {
     slot_outages: SlotOutages,
     /// The latest grace period. Not cleared when it ends.
     grace_period: Option<GracePeriod>,
+    /// When a call last had to wait for a grace period.
+    delayed_at: Option<Instant>,
 }
 
 impl Incarnations {
@@ -151,18 +153,6 @@ impl Incarnations {
         self.current += 1;
         self.evidence = evidence;
     }
-
-    /// Starts one grace period for all slots, because one that was down has accepted a write.
-    fn end_slot_outages(&mut self, now: Instant) {
-        self.slot_outages = SlotOutages::default();
-        let mut period = match self.grace_period {
-            Some(last) if now.since(last.began_at()) < SLOT_RECOVERY_SPREAD => last,
-            Some(last) if !last.may_be_followed(now) => return,
-            _ => GracePeriod::begin(now),
-        };
-        period.count_from(now);
-        self.grace_period = Some(period);
-    }
 }
 
 fn is_recent(time: Option<Instant>, now: Instant) -> bool {
@@ -217,20 +207,35 @@ impl Restarts {
         }
     }
 
-    /// Records that a cluster node is unreachable, or that no node served `key`.
-    pub(super) fn record_cluster_outage(&self, key: Option<&[u8]>, now: Instant) {
+    /// Records that a cluster node failed a request for `key`, so that the holders in that slot check their leases.
+    pub(super) fn record_slot_interruption(&self, key: &[u8], now: Instant) {
         let mut incarnations = lock(&self.incarnations);
-        if incarnations.slot_outages.record(key, now) {
+        // Holders retry every second, so a shorter gap belongs to the same outage.
+        if now.since(incarnations.slot_outages.record_interruption(key, now)) >= GRACE_PERIOD {
             incarnations.begin_incarnation(Evidence::Outage);
         }
     }
 
-    /// Records that a cluster accepted a write to `key`.
-    pub(super) fn record_cluster_write(&self, key: &[u8], now: Instant) {
-        let mut incarnations = lock(&self.incarnations);
-        if incarnations.slot_outages.includes(key, || now) {
-            incarnations.end_slot_outages(now);
+    /// Records that no cluster node served `key`.
+    pub(super) fn record_slot_outage(&self, key: &[u8], now: Instant) {
+        lock(&self.incarnations).slot_outages.record_outage(key, now);
+    }
+
+    /// Records that a cluster accepted a write to `key`. A slot's recovery also starts one grace period for all slots,
+    /// because others have probably been down too.
+    pub(super) fn record_slot_write(&self, key: &[u8], now: Instant) {
+        let Incarnations { slot_outages, grace_period, .. } = &mut *lock(&self.incarnations);
+        if let Some(period) = slot_outages.record_write(key, *grace_period, now)
+            && grace_period.is_none_or(|last| last.may_be_followed(now))
+        {
+            *grace_period = Some(period);
         }
+    }
+
+    /// Returns whether a cluster node has failed a request in the slot of `key` after `time`.
+    #[must_use]
+    pub fn was_slot_interrupted_after(&self, key: &[u8], time: Instant) -> bool {
+        lock(&self.incarnations).slot_outages.was_interrupted_after(key, time)
     }
 
     /// Returns whether the next handshake could show a restart: by a new identity, or by a young server after an outage.
@@ -262,19 +267,18 @@ impl Restarts {
 
     /// Returns whether the master must not grant a new lease on `key`: in a grace period, or before one can start.
     pub fn withholds(&self, key: &[u8], now: impl Fn() -> Instant) -> bool {
-        let incarnations = lock(&self.incarnations);
-        let is_in_grace_period = incarnations.grace_period.is_some_and(|period| period.is_in_progress(now()));
-        is_in_grace_period || incarnations.slot_outages.includes(key, now)
+        let Incarnations { grace_period, slot_outages, .. } = &*lock(&self.incarnations);
+        grace_period.is_some_and(|period| period.is_in_progress(now()))
+            || slot_outages.withholds(key, *grace_period, now)
     }
 
-    /// Records that a call waits for the grace period, and logs that once for each period. Returns when the period
-    /// ends, or `None` if it is already over.
+    /// Records that a call waits for a grace period, and logs that once for each period. Returns when the period
+    /// ends, or `None` if it is over or concerns only some slots.
     pub fn record_delayed_call(&self, now: Instant) -> Option<Instant> {
-        let Incarnations { grace_period, evidence, .. } = &mut *lock(&self.incarnations);
+        let Incarnations { grace_period, evidence, delayed_at, .. } = &mut *lock(&self.incarnations);
         let period = grace_period.as_mut()?;
         period.record_write(Write::Accepted, now); // the call's dry run may have been sent just before the period began
-        let end = period.ends_at().filter(|&end| now < end)?;
-        if period.record_delayed_call() {
+        if delayed_at.replace(now).is_none_or(|previous| previous < period.began_at()) {
             let event = match evidence {
                 Evidence::NewIdentity => "restarted or failed over",
                 Evidence::Outage => "may have restarted or failed over",
@@ -282,13 +286,7 @@ impl Restarts {
             let effect = format!("new leases wait up to {GRACE_PERIOD:?}, so that holders can restore their locks");
             self.log.push(Level::Warning, format!("Redis at {} {event}; {effect}", self.log.name));
         }
-        Some(end)
-    }
-
-    /// Returns by how much the latest grace period prolongs the timeout of a call that began at `start`.
-    #[must_use]
-    pub fn delay_since(&self, start: Instant) -> Duration {
-        lock(&self.incarnations).grace_period.map_or(Duration::ZERO, |period| period.delay_since(start))
+        period.ends_at().filter(|&end| now < end)
     }
 }
 
@@ -462,31 +460,52 @@ mod tests {
         assert!(restarts.withholds(b"r", || at(1020)));
     }
 
+    /// Records that a request for `key` found no node that serves it.
+    fn fail_slot(restarts: &Restarts, key: &[u8], seconds: u64) {
+        restarts.record_slot_interruption(key, at(seconds));
+        restarts.record_slot_outage(key, at(seconds));
+    }
+
     #[test]
     fn slot_outage_affects_other_slots_only_when_it_ends() {
         let restarts = fresh();
         for seconds in 1000..1005 {
-            restarts.record_cluster_outage(Some(b"down"), at(seconds));
-            restarts.record_cluster_outage(Some(b"also down"), at(seconds));
-            restarts.record_cluster_write(b"up", at(seconds));
+            fail_slot(&restarts, b"down", seconds);
+            fail_slot(&restarts, b"also down", seconds);
+            restarts.record_slot_write(b"up", at(seconds));
             assert!(restarts.withholds(b"down", || at(seconds)) && !restarts.withholds(b"up", || at(seconds)));
         }
-        assert_eq!(restarts.incarnation(), 1);
+        assert_eq!(restarts.incarnation(), 2);
+        assert!(
+            restarts.was_slot_interrupted_after(b"down", at(1003))
+                && !restarts.was_slot_interrupted_after(b"up", at(0))
+        );
         assert!(!restarts.withholds(b"down", || at(1064)), "the outage is no longer recent");
 
-        restarts.record_cluster_write(b"down", at(1005));
+        restarts.record_slot_write(b"down", at(1005));
         assert!(restarts.withholds(b"up", || at(1006)));
         assert!(!restarts.withholds(b"also down", || at(1007)));
     }
 
     #[test]
-    fn slots_that_recover_late_prolong_grace_period_briefly() {
+    fn slot_that_recovers_late_has_its_own_grace_period() {
         let restarts = fresh();
-        let starts_period = |&seconds: &u64| {
-            restarts.record_cluster_outage(Some(b"r"), at(seconds));
-            restarts.record_cluster_write(b"r", at(seconds));
-            has_just_started(&restarts, seconds)
+        for (key, seconds) in [(b"early", 1000), (b"later", 1002)] {
+            fail_slot(&restarts, key, seconds - 1);
+            fail_slot(&restarts, key, seconds);
+            restarts.record_slot_write(key, at(seconds));
+        }
+        assert!(restarts.withholds(b"later", || at(1003)) && !restarts.withholds(b"early", || at(1003)));
+    }
+
+    #[test]
+    fn frequent_slot_outages_leave_time_for_leases() {
+        let restarts = fresh();
+        let is_withheld = |&seconds: &u64| {
+            fail_slot(&restarts, b"r", seconds);
+            restarts.record_slot_write(b"r", at(seconds));
+            restarts.withholds(b"r", || at(seconds))
         };
-        assert_eq!((1000..1015).filter(starts_period).collect::<Vec<_>>(), [1000, 1001, 1002, 1014]);
+        assert_eq!((1000..1015).filter(is_withheld).collect::<Vec<_>>(), [1000, 1001, 1012, 1013]);
     }
 }

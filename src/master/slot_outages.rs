@@ -1,8 +1,7 @@
 //! The slots that a cluster has failed to serve.
 //!
 //! The identity of a node says nothing about a slot, whose keys are lost if its node restarts, or if a replica that
-//! missed them is promoted. Both cause an outage first, so an outage counts as a restart. Other slots are not affected
-//! until it ends.
+//! missed them is promoted. Both cause an outage first, so a slot's outage counts as a restart of that slot.
 
 use std::collections::HashMap;
 
@@ -10,36 +9,76 @@ use redis::cluster_routing::Slot;
 
 use crate::clock::Instant;
 use crate::error::Error;
-use crate::timing::{GRACE_PERIOD, RECENT_RESTART};
+use crate::master::grace_period::GracePeriod;
+use crate::timing::RECENT_RESTART;
 use crate::wire::script::{BadReply, Reply};
 
-/// The failures of one cluster since it last recovered.
+/// The slots of one cluster that have ever failed. There are at most 16,384.
 #[derive(Debug, Default)]
-pub(super) struct SlotOutages {
-    /// When each slot last failed.
-    slots: HashMap<Slot, Instant>,
-    /// When any slot or node last failed.
-    failed_at: Option<Instant>,
+pub(super) struct SlotOutages(HashMap<Slot, SlotOutage>);
+
+#[derive(Debug, Default)]
+struct SlotOutage {
+    /// When a request last found the slot's node unreachable, even if another node then served it.
+    interrupted_at: Instant,
+    /// When a request last found no node that serves the slot. Cleared when the slot accepts a write.
+    down_at: Option<Instant>,
+    /// The slot's latest grace period. Slots recover up to two seconds apart, so one for all would end too early.
+    grace_period: Option<GracePeriod>,
+}
+
+impl SlotOutage {
+    /// Returns whether the slot has been down recently, and since the last grace period for all slots began.
+    fn is_down(&self, for_all: Option<GracePeriod>, now: Instant) -> bool {
+        let is_news = |at| for_all.is_none_or(|period| period.began_at() < at);
+        self.down_at.is_some_and(|at| is_news(at) && now.since(at) < RECENT_RESTART)
+    }
 }
 
 impl SlotOutages {
-    /// Records that a node is unreachable, or that no node served `key`. Returns whether that is a new outage. Holders
-    /// retry every second, so an outage that affects one leaves no longer gap.
-    pub(super) fn record(&mut self, key: Option<&[u8]>, now: Instant) -> bool {
-        if let Some(key) = key {
-            self.slots.insert(Slot::for_key(key), now);
-        }
-        self.failed_at.replace(now).is_none_or(|previous| now.since(previous) >= GRACE_PERIOD)
+    /// Records that the node for `key` is unreachable. Returns when the slot was last interrupted before.
+    pub(super) fn record_interruption(&mut self, key: &[u8], now: Instant) -> Instant {
+        std::mem::replace(&mut self.0.entry(Slot::for_key(key)).or_default().interrupted_at, now)
     }
 
-    /// Returns whether the slot of `key` has failed recently.
-    pub(super) fn includes(&self, key: &[u8], now: impl FnOnce() -> Instant) -> bool {
-        !self.slots.is_empty()
-            && self.slots.get(&Slot::for_key(key)).is_some_and(|&at| now().since(at) < RECENT_RESTART)
+    /// Records that no node served `key`.
+    pub(super) fn record_outage(&mut self, key: &[u8], now: Instant) {
+        self.0.entry(Slot::for_key(key)).or_default().down_at = Some(now);
+    }
+
+    /// Records that the slot of `key` accepted a write. Returns its new grace period, if that ends an outage.
+    pub(super) fn record_write(
+        &mut self,
+        key: &[u8],
+        for_all: Option<GracePeriod>,
+        now: Instant,
+    ) -> Option<GracePeriod> {
+        let slot = self.0.get_mut(&Slot::for_key(key)).filter(|slot| slot.is_down(for_all, now))?;
+        slot.down_at = None;
+        if slot.grace_period.is_some_and(|last| !last.may_be_followed(now)) {
+            return None;
+        }
+        Some(*slot.grace_period.insert(GracePeriod::running(now)))
+    }
+
+    /// Returns whether the slot of `key` was interrupted after `time`.
+    pub(super) fn was_interrupted_after(&self, key: &[u8], time: Instant) -> bool {
+        self.get(key).is_some_and(|slot| slot.interrupted_at > time)
+    }
+
+    /// Returns whether the slot of `key` is down or in its own grace period.
+    pub(super) fn withholds(&self, key: &[u8], for_all: Option<GracePeriod>, now: impl Fn() -> Instant) -> bool {
+        self.get(key).is_some_and(|slot| {
+            slot.is_down(for_all, now()) || slot.grace_period.is_some_and(|period| period.is_in_progress(now()))
+        })
+    }
+
+    fn get(&self, key: &[u8]) -> Option<&SlotOutage> {
+        if self.0.is_empty() { None } else { self.0.get(&Slot::for_key(key)) }
     }
 }
 
-/// Returns whether `result` shows that no node serves the key. A timeout does not: a slow node still has its keys.
+/// Returns whether `result` shows that the key is not served. A timeout does not: a slow node still has its keys.
 pub(super) fn is_slot_outage<T>(result: &Result<Reply<T>, Error>) -> bool {
     match result {
         Ok(Err(BadReply::Rejected(error))) => matches!(error.code(), "CLUSTERDOWN" | "LOADING"),

@@ -92,12 +92,12 @@ impl Topology {
 
     /// Returns the address to which commands for `key` are sent.
     pub(super) fn route(&self, key: &[u8]) -> Option<&Address> {
-        if self.has_redirected
-            && let Some(owner) = self.owners.get(&Slot::for_key(key))
-        {
-            return Some(owner);
-        }
-        self.any_except(&[])
+        self.owner(key).or_else(|| self.any_except(&[]))
+    }
+
+    /// Returns the node that owns `key`, if that is known and commands are routed by slot.
+    pub(super) fn owner(&self, key: &[u8]) -> Option<&Address> {
+        self.has_redirected.then(|| self.owners.get(&Slot::for_key(key)))?.map(Arc::as_ref)
     }
 
     /// Returns the node to try when a slot's owner is unknown: one outside `except` that has not failed, or else the

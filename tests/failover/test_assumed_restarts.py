@@ -8,8 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import LockLost, QuorumUnavailable, Redlock
+from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
 from support.locks import HANG_TIMEOUT, TTL, take
+from support.loops import run
 from support.restarts import (
     ASSUMED_RESTART,
     GRACE_PERIOD,
@@ -248,3 +249,71 @@ def test_closed_connection_to_node_does_not_undo_force_release(cluster, caplog):
         assert_not_restored(lease, node.get)
     assert RESTART not in str(caught.value)
     assert grace_periods(caplog) == 0
+
+
+@pytest.mark.slow
+def test_outage_of_one_shard_does_not_restore_key_on_another(make_cluster):
+    cluster = make_cluster(2, node_timeout=60_000)
+    healthy, failing = cluster.nodes
+    name, unserved = cluster.key_at(healthy), cluster.key_at(failing)
+    dlm = Redlock([cluster.url], retry_count=1)
+    with pytest.raises(LockLost) as caught, dlm.mutex(name, ttl=LONG_TTL) as lease:
+        healthy.admin.delete(name)
+        failing.kill()
+        assert dlm.lock(unserved, TTL) is False
+        time.sleep(0.3)
+        assert not lease.owned()
+        assert_not_restored(lease, healthy.get)
+    assert RESTART not in str(caught.value)
+
+
+@pytest.mark.slow
+def test_key_is_restored_on_replica_that_is_promoted_at_once(make_cluster):
+    cluster = make_cluster(replicas=1, node_timeout=60_000)
+    failing, seed, _, replica = cluster.nodes
+    name = cluster.key_at(failing)
+    cut_off(replica)
+    with pytest.raises(LockLost, match=ASSUMED_RESTART), Redlock([seed.url]).mutex(name, ttl=LONG_TTL) as lease:
+        failing.kill()
+        replica.admin.execute_command("CLUSTER FAILOVER TAKEOVER")
+        wait_until(lambda: replica.info("role") == "master" and replica.get(name) == lease.key, GOSSIP)
+
+
+@pytest.mark.timing
+def test_slot_that_recovers_late_fails_no_call_for_another(make_cluster):
+    cluster = make_cluster(2, node_timeout=60_000)
+    names = [cluster.key_at(node) for node in cluster.nodes]
+    dlm = Redlock([cluster.url])
+
+    def lock_after_outage(name):
+        while True:
+            with contextlib.suppress(QuorumUnavailable):
+                start = time.monotonic()
+                return take(dlm, name, timeout=0).release()
+            assert time.monotonic() - start < GRACE_PERIOD / 2, "a call failed after it had waited"
+            time.sleep(0.05)
+
+    lock_once(dlm, names[1])
+    for node in cluster.nodes:
+        node.kill()
+    with ThreadPoolExecutor() as threads:
+        calls = threads.map(lock_after_outage, names)
+        for node in cluster.nodes:
+            node.start()
+            time.sleep(0.7)
+        assert list(calls) == [None, None]
+
+
+@pytest.mark.timing
+def test_closing_connection_to_another_shard_checks_no_lease(cluster):
+    held, other = (cluster.key_at(node) for node in cluster.nodes[1:])
+
+    async def lock_elsewhere():
+        async with AsyncRedlock([cluster.url]).mutex(other):
+            pass
+
+    with Redlock([cluster.url]).mutex(held, ttl=LONG_TTL):
+        cluster.nodes[1].admin.config_resetstat()
+        run(lock_elsewhere())
+        time.sleep(0.5)
+        assert not any("eval" in name for name in cluster.nodes[1].admin.info("commandstats"))

@@ -75,6 +75,17 @@ def test_single_attempt_sees_holder_that_comes_and_goes(spawn, caplog):
         assert duplicate.result() is None
 
 
+@pytest.mark.timing
+def test_wait_for_another_lock_does_not_prolong_refused_call(spawn, caplog):
+    server = spawn()
+    dlm = restarted(server)
+    occupy([server], "order", ttl=1000)
+    with ThreadPoolExecutor() as threads:
+        threads.submit(lock_once, dlm, "unrelated")
+        wait_until(lambda: grace_periods(caplog))
+        assert_refused(dlm, "order", timeout=0.1)
+
+
 @pytest.mark.slow
 def test_reader_is_not_refused_by_readers(spawn):
     server = spawn()

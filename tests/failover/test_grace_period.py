@@ -141,6 +141,7 @@ def test_held_leases_cost_healthy_server_nothing(interface, spawn, has_info):
     server = spawn(*USER_WITHOUT_INFO)
     dlm = interface.manager([server if has_info else as_user(server)])
     leases = [take(dlm, f"r{number}", ttl=LONG_TTL) for number in range(20)]
+    wait_until(lambda: server.info("tracking_clients"))  # one command, to hear of flushes
     before = commands(server), server.info("total_connections_received")
     time.sleep(1)
     assert (commands(server), server.info("total_connections_received")) == before
