@@ -188,6 +188,15 @@ impl Runner {
     }
 }
 
+/// Returns the address of the current task or greenlet, or 0 in a plain thread.
+#[pyfunction]
+pub(super) fn current_runner_id(py: Python<'_>) -> PyResult<usize> {
+    Ok(match Runner::current(py)? {
+        Runner::Thread(_) => 0,
+        Runner::Task(address) | Runner::Greenlet(address) => address,
+    })
+}
+
 /// Returns `module.name`, or `None` if the module is not in `modules` or has no such attribute. Never imports anything.
 pub(super) fn attribute_if_imported<'py>(
     modules: &Bound<'py, PyDict>,

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import cProfile
 import fnmatch
+import pstats
 import random
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
@@ -171,3 +173,29 @@ def test_tracking_of_many_names_ends_in_batches(server, dlm):
 
     wait_until(lambda: max(key_counts()) > 1)
     assert max(key_counts()) <= 100
+
+
+def test_waiting_reader_costs_the_same_behind_many_readers(server):
+    """Counts function calls, which do not depend on the machine's speed."""
+
+    async def count_calls_to_wait_behind(readers):
+        lock = AsyncRedlock([with_long_timeout(server).url]).rwlock("r")
+        may_exit, entered = asyncio.Event(), []
+
+        async def use(side):
+            async with side:
+                entered.append(side)
+                await may_exit.wait()
+
+        tasks = [asyncio.create_task(use(lock.read)) for _ in range(readers)]
+        await asyncio.to_thread(wait_until, lambda: len(entered) == readers)
+        tasks.append(asyncio.create_task(use(lock.write)))
+        await asyncio.to_thread(wait_until, lambda: server.admin.exists("r::rlqueue"))
+        with cProfile.Profile() as profile:
+            assert not await lock.read.acquire(timeout=0.05)
+        may_exit.set()
+        await asyncio.gather(*tasks)
+        return pstats.Stats(profile).total_calls
+
+    few, many = (asyncio.run(count_calls_to_wait_behind(readers)) for readers in (10, 1000))
+    assert many < few + 1000
