@@ -75,9 +75,11 @@ CASES = [
     Case("renewal", RENEW, "leases", 10),
     Case("waiting for a mutex", WAIT, "waiters", 2, has_peer=True),  # redis-py's polling stalls with many more
     Case("waiting in a long queue", WAIT, "waiters", 10, NATIVE),
+    Case("waiting for overlapping sets", WAIT, "waiters", 3, NATIVE, Shape("transfer")),
     Case("waiting for a semaphore", WAIT, "waiters", 2, shape=Shape("semaphore", permits=10)),
     Case("waiting for a semaphore", WAIT, "permits", 10, NATIVE, Shape("semaphore", waiters=500), is_flat=True),
     Case("waiting for a read lock", WAIT, "waiters", 2, NOT_CUSTOM, READ),
+    Case("reading behind a writer", Work(None, "read_behind_writer"), "leases", 30, ("asyncio",), READ),
     Case("locked()", LOCKED, "length", 1000, has_peer=True),
     Case("locked() with readers", LOCKED, "leases", 10, NOT_CUSTOM, READ, is_flat=True),
     Case("status()", STATUS, "length", 100, has_peer=True),

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import inspect
 import io
+import itertools
 import os
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -95,6 +96,7 @@ class Workloads:
         self._dlm = INTERFACES[interface](url)
         self._is_async = isinstance(self._dlm, AsyncRedlock)
         self._held: list[Held] = []
+        self._accounts = itertools.count()  # each transfer locks one shared name and one of its own
         os.environ["REDLOCK_URLS"] = url
         for server in self._dlm.servers if interface == "memory" else ():
             for number in range(shape.keys):
@@ -171,6 +173,26 @@ class Workloads:
         kind = "write" if self._shape.kind == "read" else self._shape.kind
         self._held = [await self._acquire(self._name(), kind=kind) for _ in range(self._shape.permits)]
 
+    async def read_behind_writer(self) -> None:
+        """Let as many readers wait behind a writer as there are readers that hold the lock, and then serve them all."""
+        lock = self._dlm.rwlock(self._name(), ttl=TTL)
+        count, may_exit, entered = self._shape.leases, asyncio.Event(), []
+
+        async def use(side: Any) -> None:
+            async with side:
+                entered.append(True)
+                await may_exit.wait()
+
+        tasks = [asyncio.create_task(use(lock.read)) for _ in range(count)]
+        while len(entered) < count:
+            await self._sleep(POLL_INTERVAL)
+        tasks.append(asyncio.create_task(use(lock.write)))
+        await self._sleep(REPEATS * POLL_INTERVAL)
+        tasks += [asyncio.create_task(use(lock.read)) for _ in range(count)]
+        await self._sleep(REPEATS * POLL_INTERVAL)
+        may_exit.set()
+        await asyncio.gather(*tasks)
+
     async def skip(self) -> None:
         """Call a function under `skip_if_locked` for each held lock."""
         function = partial(asyncio.sleep, 0, "ran") if self._is_async else lambda: "ran"
@@ -218,6 +240,8 @@ class Workloads:
                 lock = dlm.semaphore(name, shape.permits, ttl=ttl)
             case "read" | "write" as side:
                 lock = getattr(dlm.rwlock(name, ttl=ttl), side)
+            case "transfer":
+                lock = dlm.mutex([name, f"account:{next(self._accounts)}"], ttl=ttl)
             case "fenced":
                 lock = dlm.mutex(name, ttl=ttl, fencing=True)
             case _:

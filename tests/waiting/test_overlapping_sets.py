@@ -1,0 +1,104 @@
+"""Waiters for different sets of names take turns to follow a name that blocks them all, and lose no wake-up."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+
+import pytest
+
+from redlock import AsyncRedlock, LockContended
+from support.locks import HANG_TIMEOUT, occupy
+from support.loops import run
+from support.servers import wait_until
+
+pytestmark = pytest.mark.one_python
+
+LONG = 600_000  # milliseconds
+
+
+async def transfer(adlm, *names, timeout=HANG_TIMEOUT):
+    async with adlm.mutex(list(names), timeout=timeout):
+        pass
+
+
+def count_queues(server):
+    return len(server.admin.keys("*::rlqueue"))
+
+
+async def start_waiting(adlm, server, *names, **options):
+    """Start a transfer, and return its task once it waits behind all earlier ones."""
+    before = count_queues(server)
+    task = asyncio.create_task(transfer(adlm, *names, **options))
+    await asyncio.to_thread(wait_until, lambda: task.done() or count_queues(server) > before)
+    await asyncio.sleep(0.05)
+    return task
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_each_release_wakes_few_waiters(masters, count):
+    servers = masters(count)
+    waiters = 60
+
+    async def main():
+        adlm = AsyncRedlock([f"{server.url}?socket_timeout=30" for server in servers])
+        occupy(servers, "bank", ttl=LONG)
+        tasks = [asyncio.create_task(transfer(adlm, "bank", f"account:{n}", timeout=None)) for n in range(waiters)]
+        await asyncio.to_thread(wait_until, lambda: count_queues(servers[0]) == waiters)
+        await asyncio.sleep(0.1)
+        servers[0].admin.config_resetstat()
+        for server in servers:
+            server.admin.delete("bank")
+        await asyncio.gather(*tasks)
+
+    run(main())
+    attempts = servers[0].info("cmdstat_set")["calls"] / 2
+    assert attempts < 6 * waiters  # if every release woke everyone, there would be about 1,800
+
+
+@pytest.mark.parametrize("fate", ["times out", "is canceled", "needs another name", "needs an earlier name"])
+def test_wakeup_is_passed_on_if_first_waiter(masters, fate):
+    (server,) = masters(1)
+
+    async def main():
+        adlm = AsyncRedlock([server.url])
+        occupy([server], "bank", ttl=LONG)
+        names = ["other", "bank"] if fate == "needs an earlier name" else ["bank", "other"]
+        first = await start_waiting(adlm, server, *names, timeout=0.5 if fate == "times out" else None)
+        second = await start_waiting(adlm, server, "bank", "free")
+        if fate == "times out":
+            with pytest.raises(LockContended):
+                await first
+        elif fate == "is canceled":
+            first.cancel()
+        else:
+            occupy([server], "other", ttl=LONG)
+        server.admin.delete("bank")
+        await second
+        assert first.done() == ("needs" not in fate)
+        server.admin.delete("other")
+        await asyncio.wait([first], timeout=HANG_TIMEOUT)
+        assert first.done()
+
+    run(main())
+
+
+@pytest.mark.timing
+def test_free_set_does_not_wait_behind_many_blocked_ones(masters):
+    (server,) = masters(1)
+
+    async def main():
+        adlm = AsyncRedlock([server.url])
+        occupy([server], "bank", ttl=LONG)
+        blocked = [await start_waiting(adlm, server, "bank", f"account:{n}") for n in range(10)]
+        free = await start_waiting(adlm, server, "bank", "free")
+        for n in range(10):
+            occupy([server], f"account:{n}", ttl=LONG)
+        start = time.monotonic()
+        server.admin.delete("bank")
+        await free
+        assert time.monotonic() - start < 0.2
+        server.admin.delete(*(f"account:{n}" for n in range(10)))
+        await asyncio.gather(*blocked)
+
+    run(main())
