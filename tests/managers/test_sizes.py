@@ -190,7 +190,7 @@ def test_waiting_reader_costs_the_same_behind_many_readers(server):
         tasks = [asyncio.create_task(use(lock.read)) for _ in range(readers)]
         await asyncio.to_thread(wait_until, lambda: len(entered) == readers)
         tasks.append(asyncio.create_task(use(lock.write)))
-        await asyncio.to_thread(wait_until, lambda: server.admin.exists("r::rlqueue"))
+        await asyncio.to_thread(wait_until, lambda: server.admin.keys("*::rlqueue*"))
         with cProfile.Profile() as profile:
             assert not await lock.read.acquire(timeout=0.05)
         may_exit.set()
