@@ -216,7 +216,10 @@ def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_e
         return LOST
     code = shell_exit_code(child_exit.code)
     if lease.lost or child_exit.cause == "lost":
-        out.error("lost", f"{loss}; the command exited with code {code}", name=name, reason=reason, exit_code=code)
+        # While this process is stopped, its watchdog terminates the child instead.
+        was_terminated = child_exit.cause or -child_exit.code in {signal.SIGTERM, signal.SIGKILL}
+        ending = "redlock terminated the command, which" if was_terminated else "the command"
+        out.error("lost", f"{loss}; {ending} exited with code {code}", name=name, reason=reason, exit_code=code)
         return LOST
     if child_exit.cause == "max-hold":
         message = f"{printable(name)}: --max-hold elapsed, so the command was terminated; it exited with code {code}"
