@@ -96,8 +96,11 @@ class ManagerState:
             return
 
         self.failing -= {*outcome.responded}
+        resources = operation.resources
+        if self.prefix:
+            resources = [key.decode(errors="surrogateescape") for key in operation.names]
         for server, error in outcome.errors.items():
-            self.log_failure(server, operation.resources, outcome.names[server], error)
+            self.log_failure(server, resources, outcome.names[server], error)
 
     def log_failure(
         self, server: int, resources: Sequence[Any], name: str, error: str, trace: Exception | None = None

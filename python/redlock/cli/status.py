@@ -36,6 +36,9 @@ def status(options: argparse.Namespace) -> int:
         return out.outage(options.name, error.servers)
     if lock is None:
         out.result({"name": options.name, "held": False, "holders": []}, f"{printable(options.name)}: free")
+        if options.prefix and options.name.startswith(options.prefix):  # as pasted from a message
+            key, name = printable(options.prefix + options.name), printable(options.name.removeprefix(options.prefix))
+            out.warn(f"the name already starts with the prefix, so the key {key} was checked; did you mean {name}?")
         return FAILURE
     out.result(as_json(lock), describe(lock, len(servers.names(manager))))
     return SUCCESS
