@@ -1,0 +1,36 @@
+//! Compares the [restarts](crate::master::restarts) of each master with the last reply that showed a lock there.
+
+use crate::engine::Masters;
+use crate::lease::Cause;
+use crate::lock_state::LockState;
+
+impl Masters {
+    /// Returns the number of restarts and failovers that this process has noticed on all masters.
+    pub(super) fn restart_count(&self) -> u32 {
+        self.iter().map(|master| master.restarts().incarnation()).sum()
+    }
+
+    /// Returns whether the master at `index` restarted or failed over after its last reply that showed the lock.
+    pub(super) fn has_restarted(&self, lock_state: &LockState, index: usize) -> bool {
+        let (restarts, state) = (self[index].restarts(), lock_state.at(index));
+        if !self[index].is_cluster() {
+            return state.predates(restarts.incarnation());
+        }
+        let confirmed_at = lock_state.status().confirmed_at;
+        let was_interrupted = |key: &Vec<u8>| restarts.was_slot_interrupted_after(key, confirmed_at);
+        state.has_had_lock() && lock_state.resources.iter().any(was_interrupted)
+    }
+
+    /// Returns whether some server with the lock may have restarted unnoticed since the lock was confirmed.
+    pub(super) fn may_have_restarted(&self, lock_state: &LockState) -> bool {
+        let confirmed_at = lock_state.status().confirmed_at;
+        let keys = &lock_state.resources;
+        !self.iter().all(|master| keys.iter().all(|key| master.is_undisturbed_since(key, confirmed_at)))
+    }
+
+    /// Returns the cause of a loss on the `restarted` masters.
+    pub(super) fn restart_cause(&self, restarted: &[usize]) -> Cause {
+        let is_assumed = restarted.iter().any(|&index| self[index].restarts().is_assumed());
+        if is_assumed { Cause::PossibleRestart } else { Cause::Restart }
+    }
+}
