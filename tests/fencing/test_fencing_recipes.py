@@ -97,6 +97,18 @@ def test_postgres_rejects_stale_write(connect):
     check(lambda text, token: RECIPES["write_to_postgres"](connection, "report", text, token), lambda: body(connection))
 
 
+def test_postgres_read_shuts_out_earlier_holder(connect):
+    earlier, later = connect(), connect()
+    RECIPES["write_to_postgres"](earlier, "report", "first", EARLIER)
+    assert RECIPES["read_from_postgres"](later, "report", LATER) == "first"
+    with pytest.raises(LookupError):
+        RECIPES["write_to_postgres"](earlier, "report", "lost update", EARLIER)
+    with pytest.raises(LookupError):
+        RECIPES["read_from_postgres"](earlier, "report", EARLIER)
+    RECIPES["write_to_postgres"](later, "report", "second", LATER)
+    assert body(later) == "second"
+
+
 def test_postgres_commits_write_after_select(postgres, connect):
     """On psycopg's default connection, a SELECT opens a transaction, in which `transaction()` is only a savepoint."""
     next_holder = connect()
