@@ -4,7 +4,7 @@
 //! A flush is deliberate, so unlike a [restart](super::restarts), it restores no key and starts no grace period.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 
 use crate::clock::Instant;
 use crate::master::connection::{Connection, TrackingSupport};
@@ -19,6 +19,8 @@ pub struct Flushes {
     announced_at: Mutex<Option<Instant>>,
     /// Whether the server allows tracking. Once [`TrackingSupport::On`], a rejection concerns only its connection.
     support: Mutex<TrackingSupport>,
+    /// The connection that was last asked for tracking, until its result is in `support`.
+    asked: Mutex<Weak<Connection>>,
 }
 
 impl Flushes {
@@ -42,12 +44,14 @@ impl Flushes {
 
     /// Turns tracking on for the first suitable of these open `connections`, unless one of them has it.
     pub(super) fn subscribe(self: &Arc<Self>, connections: Vec<Connection>, handle: &Handle) {
-        if *lock(&self.support) == TrackingSupport::Rejected || connections.iter().any(Connection::expects_pushes) {
+        if self.may_be_rejected() || connections.iter().any(Connection::expects_pushes) {
             return;
         }
         let Some(connection) = connections.into_iter().find(|each| each.may_track() && !each.has_hung_up()) else {
             return;
         };
+        let connection = Arc::new(connection);
+        *lock(&self.asked) = Arc::downgrade(&connection);
         let (flushes, sleeper) = (Arc::clone(self), handle.clone());
         handle.spawn(async move {
             let mut result = connection.request_tracking().await;
@@ -61,6 +65,13 @@ impl Flushes {
                 *support = result;
             }
         });
+    }
+
+    /// Returns whether the server has rejected tracking, or has closed the connection that still awaits its answer.
+    fn may_be_rejected(&self) -> bool {
+        let asked = lock(&self.asked).upgrade();
+        asked.is_some_and(|asked| !asked.is_open() || asked.has_hung_up())
+            || *lock(&self.support) == TrackingSupport::Rejected
     }
 }
 
