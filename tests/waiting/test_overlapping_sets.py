@@ -84,21 +84,47 @@ def test_wakeup_is_passed_on_if_first_waiter(masters, fate):
 
 
 @pytest.mark.timing
-def test_free_set_does_not_wait_behind_many_blocked_ones(masters):
+@pytest.mark.parametrize("order", [1, -1], ids=["shared name first", "shared name last"])
+def test_free_set_does_not_wait_behind_many_blocked_ones(masters, make_proxy, order):
     (server,) = masters(1)
+    proxy = make_proxy(server)
+    accounts = [f"account:{n}" for n in range(100)]
 
     async def main():
-        adlm = AsyncRedlock([server.url])
+        adlm = AsyncRedlock([proxy.url])
         occupy([server], "bank", ttl=LONG)
-        blocked = [await start_waiting(adlm, server, "bank", f"account:{n}") for n in range(10)]
+        blocked = [asyncio.create_task(transfer(adlm, *["bank", account][::order])) for account in accounts]
+        await asyncio.to_thread(wait_until, lambda: count_queues(server) == len(accounts))
+        await asyncio.sleep(0.1)
         free = await start_waiting(adlm, server, "bank", "free")
-        for n in range(10):
-            occupy([server], f"account:{n}", ttl=LONG)
+        server.admin.mset(dict.fromkeys(accounts, "batch"))
+        proxy.delay = 0.02
         start = time.monotonic()
         server.admin.delete("bank")
         await free
-        assert time.monotonic() - start < 0.2
-        server.admin.delete(*(f"account:{n}" for n in range(10)))
+        assert time.monotonic() - start < 25 * proxy.delay  # not one round trip for each blocked set
+        proxy.delay = 0
+        server.admin.delete(*accounts)
         await asyncio.gather(*blocked)
+
+    run(main())
+
+
+@pytest.mark.slow
+def test_small_set_does_not_wait_behind_one_that_polls(masters):
+    (server,) = masters(1)
+
+    async def main():
+        adlm = AsyncRedlock([f"{server.url}?socket_timeout=30"])
+        occupy([server], "bank", ttl=LONG)
+        large = await start_waiting(adlm, server, "bank", *(f"account:{n}" for n in range(1500)), timeout=None)
+        await asyncio.sleep(0.5)
+        small = await start_waiting(adlm, server, "bank", "free", timeout=None)
+        await asyncio.sleep(0.2)
+        tracked = server.info("tracking_total_keys")
+        server.admin.pexpire("bank", LONG)  # ends its tracking, and only a waiter that follows it tracks it again
+        await asyncio.to_thread(wait_until, lambda: server.info("tracking_total_keys") >= tracked)
+        server.admin.delete("bank")
+        await asyncio.gather(large, small)
 
     run(main())
