@@ -102,6 +102,7 @@ def test_closed_connection_reveals_force_release_but_does_not_undo_it(server, ca
         stranger(server).force_release("r")
         server.admin.client_kill_filter(user="app")
         assert_not_restored(lease, server.get)
+    assert ASSUMED_RESTART in str(caught.value)  # a very brief restart looks the same
     assert RESTART not in str(caught.value)
     lock_once(dlm)
     assert grace_periods(caplog) == 0
