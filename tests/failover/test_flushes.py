@@ -307,6 +307,45 @@ def test_queue_keeps_its_speed_beside_flushes_of_another_database(server, interv
         assert count_handoffs() > usual * 0.7
 
 
+@pytest.mark.slow
+def test_wait_is_logged(server, caplog):
+    caplog.set_level("INFO", "redlock")
+    occupy([server])
+    with queued(server, Redlock([server.url]).mutex("r", timeout=HANG_TIMEOUT)):
+        flush([server])
+    assert caplog.messages == ["the database of lock 'r' was flushed; its queue waits 2s, so that the holder can stop"]
+
+
+@pytest.mark.timing
+def test_checks_of_many_leases_delay_no_renewal(server, make_proxy):
+    network = make_proxy(server)
+    dlm = Redlock([network.url])
+    leases = [take(dlm, f"r{number}", ttl=LONG_TTL) for number in range(5000)]
+    with dlm.mutex("short", ttl=1.5) as short:
+        wait_for_listeners(server)
+        wait_until(lambda: dlm.stats().extended)
+        network.delay = 0.1
+        server.client(db=1).flushdb()
+        assert not short.lost.wait(2)
+        network.delay = 0
+    for lease in leases:
+        lease.release()
+
+
+@pytest.mark.timing
+def test_ticket_that_expired_beside_flush_of_another_database_causes_no_wait(server):
+    async def main():
+        occupy([server])
+        waiter = asyncio.create_task(AsyncRedlock([server.url]).mutex("r", renew=False).acquire())
+        await asyncio.to_thread(wait_until, lambda: server.waiters("r") and server.info("tracking_total_keys") >= 2)
+        server.client(db=1).flushdb()
+        server.admin.delete("r")
+        time.sleep(1.3)  # blocks the event loop for longer than a ticket lives
+        await asyncio.wait_for(waiter, FLUSH_WAIT / 2)
+
+    run(main())
+
+
 @pytest.mark.timing
 def test_short_blocks_send_no_further_command(interface, server):
     dlm = interface.manager([server])
