@@ -340,7 +340,7 @@ def test_ticket_that_expired_beside_flush_of_another_database_causes_no_wait(ser
         await asyncio.to_thread(wait_until, lambda: server.waiters("r") and server.info("tracking_total_keys") >= 2)
         server.client(db=1).flushdb()
         server.admin.delete("r")
-        time.sleep(1.3)  # blocks the event loop for longer than a ticket lives
+        time.sleep(1.3)  # noqa: ASYNC251 - blocks the event loop for longer than a ticket lives
         await asyncio.wait_for(waiter, FLUSH_WAIT / 2)
 
     run(main())
