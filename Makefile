@@ -212,7 +212,7 @@ model: mutants # model-check the fencing protocol with large bounds; takes minut
 	LARGE=1 $(LONG_TESTS) --test model -- --nocapture --test-threads=1
 
 sim-docs: mutants # regenerate the tables in docs/internals/simulation.md
-	WRITE_DOCS=1 MUTANT_SEEDS=6000 BROKEN_SEEDS=500 $(LONG_TESTS) --test simulation -- --nocapture --test-threads=1 broken every
+	WRITE_DOCS=1 MUTANT_SEEDS=10000 BROKEN_SEEDS=500 $(LONG_TESTS) --test simulation -- --nocapture --test-threads=1 broken every
 
 chaos: $(TESTABLE) # inject faults (SECONDS=120, SEED=n), failovers (FAILOVERS=50), restarts and cluster changes (needs redis-cli)
 	PYTHONPATH=tests $(BIN)/python -m chaos.random_faults --seconds $(or $(SECONDS),120) $(if $(SEED),--seed $(SEED))
