@@ -21,6 +21,11 @@ impl Masters {
         state.has_had_lock() && lock_state.resources.iter().any(was_interrupted)
     }
 
+    /// Returns the indexes of the masters that [have restarted](Self::has_restarted).
+    pub(super) fn restarted(&self, lock_state: &LockState) -> Vec<usize> {
+        (0..self.len()).filter(|&index| self.has_restarted(lock_state, index)).collect()
+    }
+
     /// Returns whether some server with the lock may have restarted unnoticed since the lock was confirmed.
     pub(super) fn may_have_restarted(&self, lock_state: &LockState) -> bool {
         let confirmed_at = lock_state.status().confirmed_at;
