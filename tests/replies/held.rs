@@ -37,6 +37,23 @@ impl Dialog {
         result
     }
 
+    /// Starts a check of `lease`, as `owned()` does.
+    fn check(&mut self, lease: &Arc<SharedLease>) -> oneshot::Receiver<Ownership> {
+        let lease = Arc::clone(lease);
+        let result = self.harness.session.start(|masters| async move { lease.check(&masters).await.0 });
+        self.harness.turn();
+        result
+    }
+
+    /// Closes the connection to every master. Later handshakes show another run ID.
+    fn restart_masters(&mut self) {
+        self.harness.run_id += 1;
+        for master in 0..self.harness.masters {
+            self.harness.world.open(master, Connection::end);
+        }
+        self.harness.turn();
+    }
+
     /// Starts renewing `lease`, and advances the clock to when the first renewal is sent.
     fn renew(&mut self, lease: &Arc<SharedLease>) {
         lease.start_renewal(self.harness.world.now(), None);
@@ -194,9 +211,7 @@ fn move_lease(dialog: &mut Dialog, lease: &Arc<SharedLease>) {
 #[test]
 fn owned_asks_again_if_replies_arrive_after_previous_deadline() {
     let (mut dialog, lease) = lease_on_first_two_masters();
-    let checked = Arc::clone(&lease);
-    let mut result = dialog.harness.session.start(|masters| async move { checked.check(&masters).await.0 });
-    dialog.harness.turn();
+    let mut result = dialog.check(&lease);
     dialog.expect(1, &[("GET r", "VALUE")]);
     dialog.expect(2, &[("GET r", "nil")]);
     move_lease(&mut dialog, &lease);
@@ -217,6 +232,25 @@ fn extension_reports_no_loss_if_replies_arrive_after_previous_deadline() {
     dialog.expect(0, &[("EVAL", "nil")]);
     assert!(result.try_recv().is_ok());
     assert_eq!(lease.with(|state| state.loss()), None);
+}
+
+#[test]
+fn check_keeps_lock_that_was_restored_after_reply() {
+    let mut dialog = Dialog::without_repairs(3);
+    (0..3).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    let lease = dialog.lease();
+    lease.start_renewal(dialog.harness.world.now(), None);
+    dialog.restart_masters();
+    let _first_check = dialog.check(&lease);
+    (0..3).for_each(|master| dialog.expect(master, &[("GET r", "nil")]));
+    assert!(lease.with(|state| state.is_restoring()));
+
+    // Master 0 gets the lock back between its reply and the one that decides the check.
+    let _second_check = dialog.check(&lease);
+    let _extension = dialog.extend(&lease);
+    dialog.expect(0, &[("GET r", "nil"), ("SET r", "OK")]);
+    dialog.expect(1, &[("GET r", "nil")]);
+    assert!(lease.with(|state| state.is_restoring()));
 }
 
 // ---- Masters that missed the acquisition ----

@@ -98,6 +98,8 @@ struct Harness<'a> {
     masters: usize,
     steps: std::slice::Iter<'a, Step>,
     holds_handshake: Vec<bool>,
+    /// The run ID that the masters report in a handshake.
+    run_id: u32,
 }
 
 /// A `Background` that never runs repairs.
@@ -127,7 +129,7 @@ impl<'a> Harness<'a> {
         let endpoints: Vec<_> = (0..).take(masters).map(endpoint).collect();
         let shared = SharedMasters::new(&endpoints, Arc::clone(guards));
         let session = Session::new(&shared, Arc::default(), repair_queue, Arc::new(world.clone()));
-        Self { world, session, masters, steps: steps.iter(), holds_handshake: vec![false; masters] }
+        Self { world, session, masters, steps: steps.iter(), holds_handshake: vec![false; masters], run_id: 0 }
     }
 
     fn request(&self) -> Request {
@@ -190,10 +192,9 @@ impl<'a> Harness<'a> {
     /// Responds to a master's next command if it is part of the handshake.
     fn greet(&self, master: usize) -> bool {
         let greet = |connection: &mut Connection| {
-            let reply = connection
-                .unanswered()
-                .filter(|command| is_handshake(command))
-                .map(|command| usual_reply(command, Says::Yes));
+            let reply = connection.unanswered().filter(|command| is_handshake(command)).map(|command| {
+                if command[0] == b"INFO" { info_reply(self.run_id) } else { usual_reply(command, Says::Yes) }
+            });
             reply.map(|reply| connection.answer(&reply)).is_some()
         };
         self.world.open(master, greet).unwrap_or(false)
@@ -272,12 +273,17 @@ fn answer_all(connection: &mut Connection, says: Says) {
 fn usual_reply(command: &Command, says: Says) -> Vec<u8> {
     match (command[0].as_slice(), says) {
         (b"HELLO", _) => b"%2\r\n$7\r\nversion\r\n$5\r\n8.2.3\r\n$4\r\nrole\r\n$6\r\nmaster\r\n".to_vec(),
-        (b"INFO", _) => b"$11\r\nrun_id:abcd\r\n".to_vec(),
+        (b"INFO", _) => info_reply(0),
         (_, Says::Error) => b"-NOSCRIPT No matching script\r\n".to_vec(),
         (b"SET" | b"SELECT" | b"AUTH" | b"CLIENT", Says::Yes) => b"+OK\r\n".to_vec(),
         (b"EVAL" | b"EVALSHA", says) => format!(":{}\r\n", u8::from(says == Says::Yes)).into_bytes(),
         _ => b"$-1\r\n".to_vec(),
     }
+}
+
+fn info_reply(run_id: u32) -> Vec<u8> {
+    let text = format!("run_id:{run_id}");
+    format!("${}\r\n{text}\r\n", text.len()).into_bytes()
 }
 
 /// Decodes fuzzer input into a number of masters and their steps.
