@@ -369,7 +369,7 @@ def test_failover_behind_one_address(pair, make_proxy, promotion_delay, has_info
     master, replica = pair
     address = make_proxy(master)
     cut_off(replica)
-    with contest(address if has_info else as_user(address)):
+    with contest(address) if has_info else contest(as_user(address), expected=ASSUMED_RESTART):
         master.kill()
         address.repoint(replica)
         time.sleep(promotion_delay)
@@ -400,7 +400,7 @@ def test_sentinel_failover(kind, pair, is_master_killed, host, login):
         wait_until(lambda: [each["flags"] for each in sentinel.admin.sentinel_slaves(SERVICE)] == ["slave"], GOSSIP)
         cut_off(replica)
         service = SimpleNamespace(url=f"redis+sentinel://{login}{sentinel.host}:{sentinel.port}/{SERVICE}")
-        with contest(service, host=host):
+        with contest(service, expected=ASSUMED_RESTART if login else RESTART, host=host):
             if is_master_killed:
                 master.kill()
             sentinel.ask("FAILOVER", SERVICE)
