@@ -174,14 +174,18 @@ def test_unsteady_server_causes_no_storm(spawn, make_proxy, caplog, fault, has_i
 @pytest.mark.timing
 def test_surplus_idle_connections_are_closed_while_lease_is_held(server):
     dlm = Redlock([server.url])
-    with dlm.mutex("r", ttl=LONG_TTL), ThreadPoolExecutor(6) as threads:
-        server.admin.client_pause(200)  # so that the calls overlap
-        list(threads.map(lambda number: dlm.unlock(dlm.lock(f"r{number}", TTL)), range(6)))
 
-        def count_connections():
-            dlm.unlock(dlm.lock("trim", TTL))
-            time.sleep(0.1)
-            return len(server.connections())
+    def count_connections():
+        dlm.unlock(dlm.lock("trim", TTL))
+        time.sleep(0.1)
+        return len(server.connections())
 
-        assert count_connections() > 2
+    def count_after_burst():
+        server.admin.client_pause(50)  # the calls overlap, but a longer wait would make them share connections
+        with ThreadPoolExecutor(6) as threads:
+            list(threads.map(lambda number: dlm.unlock(dlm.lock(f"r{number}", TTL)), range(6)))
+        return count_connections()
+
+    with dlm.mutex("r", ttl=LONG_TTL):
+        wait_until(lambda: count_after_burst() > 2, what="surplus connections")
         wait_until(lambda: count_connections() <= 2, 30)
