@@ -138,9 +138,7 @@ fn renewal_repairs_suspect_master() {
 
     // Master 2 hangs. Another call finds that out just before the renewal, which does not wait for that master.
     dialog.harness.holds_handshake[2] = true;
-    let checked = Arc::clone(&lease);
-    dialog.harness.session.spawn(|masters| async move { _ = checked.check(&masters).await });
-    dialog.harness.turn();
+    let _check = dialog.check(&lease);
     (0..2).for_each(|master| dialog.expect(master, &[("GET r", "VALUE")]));
     dialog.harness.pass(REPLY_TIMEOUT);
     dialog.renew(&lease);
