@@ -27,18 +27,23 @@ PATCHES = {
 
 
 class Gate:
-    """Makes the scripts of a client hang until `opened` is set, and records their threads and lock names."""
+    """Makes the scripts of a client hang until `opened` is set, and records their threads and lock names.
 
-    def __init__(self, client):
+    Scripts for the lock named `spared` pass unrecorded.
+    """
+
+    def __init__(self, client, spared=None):
+        self.spared = spared
         self.opened = threading.Event()
         self.threads = set()
         self.names = set()
         self._eval, client.eval = client.eval, self
 
     def __call__(self, *arguments):
-        self.threads.add(threading.current_thread())
-        self.names.add(arguments[2])
-        self.opened.wait(HANG_TIMEOUT)
+        if arguments[2] != self.spared:
+            self.threads.add(threading.current_thread())
+            self.names.add(arguments[2])
+            self.opened.wait(HANG_TIMEOUT)
         return self._eval(*arguments)
 
 
@@ -83,11 +88,10 @@ def test_hung_renewals_hold_up_no_other_lease(masters):
     client = custom_client(masters(1)[0], is_async=False)
     dlm = Redlock([client])
     later, *hung = (take(dlm, f"r{number}", ttl=TTL) for number in range(LEASES))
-    gate = Gate(client)
+    gate = Gate(client, spared="r0")
     make_due(hung)
     wait_until(lambda: len(gate.names) == len(hung), HANG_TIMEOUT / 2)
 
-    del client.eval
     make_due([later])
     wait_for_renewal([later])
     assert max(lease.remaining for lease in hung) < TTL / 2
@@ -140,10 +144,9 @@ def test_hung_renewals_do_not_keep_recovered_server_from_being_asked():
     hanging, recovering, _ = servers = MemoryServers(3)
     dlm = Redlock(servers)
     later, *hung = (take(dlm, f"r{number}", ttl=TTL) for number in range(THREADS + 10))
-    gate = Gate(hanging)
+    gate = Gate(hanging, spared="r0")
     make_due(hung)
     wait_until(lambda: len(gate.names) == len(hung), HANG_TIMEOUT / 2)
-    del hanging.eval
 
     recovering.fail()
     make_due([later])
