@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import cProfile
 import fnmatch
-import pstats
 import random
+import sys
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 
@@ -176,7 +175,10 @@ def test_tracking_of_many_names_ends_in_batches(server, dlm):
 
 
 def test_waiting_reader_costs_the_same_behind_many_readers(server):
-    """Counts function calls, which do not depend on the machine's speed."""
+    """Counts function calls, which do not depend on the machine's speed.
+
+    Only the waiter's thread counts. cProfile would include the event thread, which checks every holder once a second.
+    """
 
     async def count_calls_to_wait_behind(readers):
         lock = AsyncRedlock([with_long_timeout(server).url]).rwlock("r")
@@ -191,11 +193,15 @@ def test_waiting_reader_costs_the_same_behind_many_readers(server):
         await asyncio.to_thread(wait_until, lambda: len(entered) == readers)
         tasks.append(asyncio.create_task(use(lock.write)))
         await asyncio.to_thread(wait_until, lambda: server.admin.keys("*::rlqueue*"))
-        with cProfile.Profile() as profile:
+        events = []
+        sys.setprofile(lambda _frame, event, _argument: events.append(event))
+        try:
             assert not await lock.read.acquire(timeout=0.05)
+        finally:
+            sys.setprofile(None)
         may_exit.set()
         await asyncio.gather(*tasks)
-        return pstats.Stats(profile).total_calls
+        return events.count("call") + events.count("c_call")
 
     few, many = (asyncio.run(count_calls_to_wait_behind(readers)) for readers in (10, 1000))
-    assert many < few + 1000
+    assert 0 < many < few + 1000
