@@ -13,7 +13,7 @@ impl Masters {
     pub(super) fn post_lookouts(&self) -> Arc<Alarm> {
         let mut current = lock(&self.alarm);
         current.upgrade().unwrap_or_else(|| {
-            let alarm = Arc::default();
+            let alarm = Arc::new(Alarm::new(self.handle().now()));
             *current = Arc::downgrade(&alarm);
             for index in 0..self.len() {
                 self.handle().spawn(watch(Weak::clone(&self.weak_self), index, Weak::clone(&current)));
