@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, Weak};
 use crate::clock::Instant;
 use crate::master::connection::{Connection, TrackingSupport};
 use crate::runtime::{Handle, lock};
-use crate::timing::DRAIN_INTERVAL;
+use crate::timing::{DRAIN_INTERVAL, RECONNECT_DELAY};
 
 /// The flushes of one master, shared by all sessions of a pool.
 #[derive(Debug, Default)]
@@ -17,10 +17,22 @@ pub struct Flushes {
     /// Set when any connection receives an announcement. Cleared by [`Self::announced_at`].
     is_announced: Arc<AtomicBool>,
     announced_at: Mutex<Option<Instant>>,
-    /// Whether the server allows tracking. Once [`TrackingSupport::On`], a rejection concerns only its connection.
-    support: Mutex<TrackingSupport>,
+    support: Mutex<Support>,
     /// The connection that was last asked for tracking, until its result is in `support`.
     asked: Mutex<Weak<Connection>>,
+}
+
+/// What the requests for tracking have shown about a master.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Support {
+    #[default]
+    Unknown,
+    /// The reply was a transient error.
+    Postponed { until: Instant },
+    /// The server rejected the command or closed the connection. It may just have crashed, so its successor is asked.
+    Rejected { incarnation: u32 },
+    /// A request has succeeded. From now on, a failure concerns only its connection.
+    Confirmed,
 }
 
 impl Flushes {
@@ -42,9 +54,10 @@ impl Flushes {
         *lock(&self.announced_at)
     }
 
-    /// Turns tracking on for the first suitable of these open `connections`, unless one of them has it.
-    pub(super) fn subscribe(self: &Arc<Self>, connections: Vec<Connection>, handle: &Handle) {
-        if self.may_be_rejected() || connections.iter().any(Connection::expects_pushes) {
+    /// Turns tracking on for the first suitable of these open `connections`, unless one of them has it. `incarnation`
+    /// is the master's current one.
+    pub(super) fn subscribe(self: &Arc<Self>, connections: Vec<Connection>, incarnation: u32, handle: &Handle) {
+        if !self.may_ask(incarnation, handle.now()) || connections.iter().any(Connection::expects_pushes) {
             return;
         }
         let Some(connection) = connections.into_iter().find(|each| each.may_track() && !each.has_hung_up()) else {
@@ -52,26 +65,40 @@ impl Flushes {
         };
         let connection = Arc::new(connection);
         *lock(&self.asked) = Arc::downgrade(&connection);
-        let (flushes, sleeper) = (Arc::clone(self), handle.clone());
+        let (flushes, task_handle) = (Arc::clone(self), handle.clone());
         handle.spawn(async move {
-            let mut result = connection.request_tracking().await;
-            if result == TrackingSupport::Requested {
-                // A proxy may close the connection instead of replying. Another thread records that a moment later.
-                sleeper.sleep(DRAIN_INTERVAL).await;
-                result = if connection.was_closed_by_server() { TrackingSupport::Rejected } else { result };
-            }
+            let result = ask(&connection, incarnation, &task_handle).await;
             let mut support = lock(&flushes.support);
-            if *support != TrackingSupport::On {
+            if *support != Support::Confirmed {
                 *support = result;
             }
         });
     }
 
-    /// Returns whether the server has rejected tracking, or has closed the connection that still awaits its answer.
-    fn may_be_rejected(&self) -> bool {
-        let asked = lock(&self.asked).upgrade();
-        asked.is_some_and(|asked| !asked.is_open() || asked.has_hung_up())
-            || *lock(&self.support) == TrackingSupport::Rejected
+    /// Returns `false` if the last request failed, or if the server has closed the connection that awaits its reply.
+    fn may_ask(&self, incarnation: u32, now: Instant) -> bool {
+        if lock(&self.asked).upgrade().is_some_and(|asked| !asked.is_open() || asked.has_hung_up()) {
+            return false;
+        }
+        match *lock(&self.support) {
+            Support::Unknown | Support::Confirmed => true,
+            Support::Postponed { until } => now >= until,
+            Support::Rejected { incarnation: rejected_in } => incarnation != rejected_in,
+        }
+    }
+}
+
+/// Requests tracking on `connection`, and returns what the result shows about the master.
+async fn ask(connection: &Connection, incarnation: u32, handle: &Handle) -> Support {
+    match connection.request_tracking().await {
+        TrackingSupport::On => Support::Confirmed,
+        TrackingSupport::Rejected => Support::Rejected { incarnation },
+        TrackingSupport::Unknown => Support::Postponed { until: handle.now().after(RECONNECT_DELAY) },
+        TrackingSupport::Requested => {
+            // A proxy may close the connection instead of replying. Another thread records that a moment later.
+            handle.sleep(DRAIN_INTERVAL).await;
+            if connection.was_closed_by_server() { Support::Rejected { incarnation } } else { Support::Unknown }
+        }
     }
 }
 
