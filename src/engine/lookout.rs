@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::engine::Masters;
 use crate::engine::alarm::Alarm;
 use crate::runtime::lock;
-use crate::timing::{RECONNECT_DELAY, RESTART_WATCH_INTERVAL};
+use crate::timing::{RECONNECT_DELAY, RESTART_WATCH_INTERVAL, SENTINEL_POLL_INTERVAL};
 
 impl Masters {
     /// Returns the alarm that announces restarts, failovers and flushes. The masters are watched until it is dropped.
@@ -17,6 +17,9 @@ impl Masters {
             *current = Arc::downgrade(&alarm);
             for index in 0..self.len() {
                 self.handle().spawn(watch(Weak::clone(&self.weak_self), index, Weak::clone(&current)));
+                if self[index].uses_sentinel() {
+                    self.handle().spawn(poll_sentinel(Weak::clone(&self.weak_self), index, Weak::clone(&current)));
+                }
             }
             alarm
         })
@@ -58,5 +61,20 @@ async fn watch(masters: Weak<Masters>, index: usize, alarm: Weak<Alarm>) {
             }
         }
         handle.sleep(delay).await;
+    }
+}
+
+/// Replaces the announcements of a sentinel that allows no subscription. This is a task of its own, so that a sentinel
+/// that stalls does not delay the notice of a flush.
+async fn poll_sentinel(masters: Weak<Masters>, index: usize, alarm: Weak<Alarm>) {
+    let Some(masters) = masters.upgrade() else { return };
+    loop {
+        masters.handle().sleep(SENTINEL_POLL_INTERVAL).await;
+        if alarm.strong_count() == 0 {
+            return;
+        }
+        if !masters.has_delegated() {
+            masters[index].poll_sentinel().await;
+        }
     }
 }

@@ -186,6 +186,11 @@ impl Restarts {
         lock(&self.incarnations).heard_at.is_some()
     }
 
+    /// Returns whether the latest handshake was with `address`.
+    pub(super) fn is_at(&self, address: &Address) -> bool {
+        lock(&self.incarnations).address.as_ref() == Some(address)
+    }
+
     /// Records that the master replied to a request. `write` is set if the reply shows whether it accepts writes.
     pub(super) fn record_reply(&self, sent_at: Instant, write: Option<Write>, now: impl FnOnce() -> Instant) {
         let mut incarnations = lock(&self.incarnations);

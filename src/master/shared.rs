@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use tokio::sync::Semaphore;
 
+use crate::address::Address;
 use crate::clock::Instant;
 use crate::master::connection_set::ConnectionSet;
 use crate::master::duplicates::Duplicates;
@@ -58,6 +59,7 @@ impl SharedMasters {
                 has_authenticated: AtomicBool::new(false),
                 sentinel_epoch: SentinelEpoch::default(),
                 is_failover_announced: Arc::default(),
+                sentinel_to_poll: Mutex::default(),
                 subscriptions: ConnectionSet::new(Arc::new(Semaphore::new(0))), // never reserved
                 topology: Mutex::default(),
                 log,
@@ -88,6 +90,8 @@ pub struct SharedMaster {
     pub(super) sentinel_epoch: SentinelEpoch,
     /// Set when any session reads an announcement from a sentinel.
     pub(super) is_failover_announced: Arc<AtomicBool>,
+    /// The sentinel that a session last relied on. `None` if that session could subscribe to its announcements.
+    pub(super) sentinel_to_poll: Mutex<Option<Address>>,
     /// The connections of all sessions to the sentinels.
     pub(super) subscriptions: ConnectionSet,
     topology: Mutex<Topology>,
@@ -127,7 +131,6 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::address::Address;
 
     #[test]
     fn duplicate_server_is_logged_once() {
