@@ -270,6 +270,7 @@ impl World {
     }
 
     fn flush(&mut self, has_locks: bool) {
+        self.record_any_flush(has_locks);
         if has_locks {
             self.record_flush();
             for resource in resource_names(self.plan.resources) {

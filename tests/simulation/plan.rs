@@ -275,7 +275,8 @@ impl Plan {
                 self.is_semaphore = true;
                 self.resources = self.resources.max(2);
             }
-            self.short_timeouts = one_of(random, &[0.0, 0.0, 0.5]);
+            let fractions = if self.scenario == Scenario::IdleRestarts { [0.5, 1.0, 1.0] } else { [0.0, 0.0, 0.5] };
+            self.short_timeouts = one_of(random, &fractions);
             if self.scenario != Scenario::Overload {
                 self.min_holds = one_of(random, &[0.0, 0.0, 0.5]);
             }

@@ -20,6 +20,11 @@ pub const ROLLING_FAULTS: u64 = 14;
 /// How often the callers of [`Scenario::SimultaneousCallers`] start. The previous lock has long expired by then.
 pub const CRON_INTERVAL: Nanos = 5 * SECOND;
 
+/// How often the callers of [`Scenario::IdleRestarts`] and [`Scenario::IdleFlushes`] start.
+pub const IDLE_INTERVAL: Nanos = 30 * SECOND;
+/// How many of those starts follow or meet a fault. The first start only opens the connections.
+const IDLE_EPISODES: u64 = 4;
+
 /// The longest TTL in most runs of [`Scenario::RollingFaults`], in milliseconds.
 const SHORT_TTL_MS: u64 = 4000;
 
@@ -63,10 +68,15 @@ pub enum Scenario {
     /// Some or all masters restart without their data, while callers wait for long, renewed leases. In some runs, the
     /// masters hide their identities, or reject writes after the restart.
     EmptyRestarts,
+    /// Masters at unequal distances restart with their data while the only caller is idle, again and again. Its next call
+    /// often has a short timeout or none, and a minority may be dead or frozen.
+    IdleRestarts,
     /// The masters hide their identities, and are unreachable again and again without restarting.
     FlakyNetwork,
     /// The database of the locks is flushed now and then, while callers wait for long, renewed leases.
     Flushes,
+    /// A database is flushed early in the blocks of a process that is mostly idle, and sometimes between them.
+    IdleFlushes,
     /// The database of the locks, or another one, is flushed all the time, while callers wait for short leases.
     ConstantFlushes,
 }
@@ -79,11 +89,13 @@ impl Plan {
             1 if self.is_small() => Scenario::BusyMachine,
             2 if self.is_small() && self.seed % (4 * CYCLE) == 2 => Scenario::ConstantFlushes,
             3 if self.is_small() => Scenario::ClientCrashes,
+            4 if self.is_small() && self.seed % (2 * CYCLE) == 4 => Scenario::IdleRestarts,
             5 => Scenario::Suspends,
             6 if self.masters.len() > 2 => Scenario::ReleaseByOthers,
             7 => Scenario::HighLatency,
             8 if self.is_small() && random.random_bool(0.5) => Scenario::RefusedTokens,
             9 if !self.is_small() || random.random_bool(0.3) => Scenario::TotalOutage,
+            10 if self.is_small() && self.seed % (4 * CYCLE) == 10 => Scenario::IdleFlushes,
             11 if self.is_small() && random.random_bool(0.5) => Scenario::Overload,
             12 if self.is_small() && self.masters.len() > 2 => Scenario::MovingQuorum,
             13 if self.is_small() => Scenario::BlockedEventLoop,
@@ -122,8 +134,10 @@ impl Plan {
             Scenario::MovingQuorum => self.draw_moving_quorum(random),
             Scenario::RollingFaults => self.draw_rolling_faults(random),
             Scenario::EmptyRestarts => self.draw_empty_restarts(random),
+            Scenario::IdleRestarts => self.draw_idle_restarts(random),
             Scenario::FlakyNetwork => self.draw_flaky_network(random),
             Scenario::Flushes => self.draw_flushes(random),
+            Scenario::IdleFlushes => self.draw_idle_flushes(random),
             Scenario::ConstantFlushes => self.draw_constant_flushes(random),
         }
     }
@@ -422,6 +436,66 @@ impl Plan {
                 at += interval;
             }
         }
+    }
+
+    fn draw_idle_restarts(&mut self, random: &mut StdRng) {
+        self.use_fast_network(random);
+        self.masters = (0..one_of(random, &[1, 2, 3, 3, 3, 5])).map(|_| draw_master(random)).collect();
+        self.untracked.resize(self.masters.len(), false);
+        self.use_one_idle_client(random);
+        self.set_workers(|| 1);
+        self.ttl_ms = log_uniform(random, 2000, 5000);
+        self.timeout = Some(one_of(random, &[SECOND, 10 * SECOND]));
+
+        for call_at in (2..=IDLE_EPISODES + 1).map(|number| number * IDLE_INTERVAL) {
+            let mut masters: Vec<_> = (0..self.masters.len()).collect();
+            masters.shuffle(random);
+            let (minority, others) = masters.split_at(random.random_range(0..=self.largest_minority()));
+            for &master in minority {
+                let at = call_at - log_uniform(random, MS, 2 * SECOND);
+                let duration = 12 * SECOND;
+                let kill = Fault::Kill { master, duration, loses_data: false };
+                self.faults.push((at, if random.random_bool(0.5) { kill } else { Fault::Freeze { master, duration } }));
+            }
+            // All at once, or one after another. A restarted master needs another eighth of the duration to load its data.
+            let duration = log_uniform(random, MS, SECOND / 2);
+            let interval = one_of(random, &[0, 2 * duration]);
+            let mut at = call_at - 2 * duration - log_uniform(random, 50 * MS, 3 * SECOND);
+            for &master in others.iter().take(random.random_range(1..=2 * others.len())) {
+                self.faults.push((at, Fault::Kill { master, duration, loses_data: false }));
+                at -= interval;
+            }
+        }
+    }
+
+    fn draw_idle_flushes(&mut self, random: &mut StdRng) {
+        self.queue_with_tracking(random);
+        self.use_one_idle_client(random);
+        self.resources = 2;
+        self.ttl_ms = log_uniform(random, 3000, 15_000);
+        self.renews = 1.0;
+        self.timeout = Some(10 * SECOND);
+
+        for call_at in (2..=IDLE_EPISODES + 1).map(|number| number * IDLE_INTERVAL) {
+            if random.random_bool(0.5) {
+                let at = call_at - random.random_range(2 * SECOND..10 * SECOND);
+                self.faults.push((at, Fault::Flush { has_locks: random.random_bool(0.5) }));
+            }
+            let at = call_at + random.random_range(200 * MS..1200 * MS);
+            self.faults.push((at, Fault::Flush { has_locks: random.random_bool(0.8) }));
+        }
+    }
+
+    /// Leaves one client, whose callers start every [`IDLE_INTERVAL`]. Its round trips take between 0.2 and 60 ms.
+    fn use_one_idle_client(&mut self, random: &mut StdRng) {
+        self.clients.truncate(1);
+        self.draw_delays(random);
+        let longest = 30 * MS / (self.jitter + 1);
+        self.set_delays(|| log_uniform(random, MS / 10, longest));
+        self.socket_timeout = one_of(random, &[300 * MS, as_nanos(REPLY_TIMEOUT), as_nanos(REPLY_TIMEOUT), 5 * SECOND]);
+        self.cancels = 0.0;
+        self.operations = usize::MAX;
+        self.end = (IDLE_EPISODES + 1) * IDLE_INTERVAL + SECOND;
     }
 
     fn draw_flaky_network(&mut self, random: &mut StdRng) {

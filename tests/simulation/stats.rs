@@ -32,6 +32,8 @@ pub struct Stats {
     pub late_restorations: u64,
     /// How many restoring `SET`s a master executed after the release itself.
     pub overtaken_restorations: u64,
+    /// How many renewed leases an isolated flush deleted.
+    pub isolated_flushes: u64,
     /// How often several callers attempted a free lock at the same moment, and how often all of them failed.
     pub races: u64,
     pub races_without_winner: u64,
@@ -61,6 +63,7 @@ impl Stats {
         self.restorations += other.restorations;
         self.late_restorations += other.late_restorations;
         self.overtaken_restorations += other.overtaken_restorations;
+        self.isolated_flushes += other.isolated_flushes;
         self.races += other.races;
         self.races_without_winner += other.races_without_winner;
         self.waited += other.waited;

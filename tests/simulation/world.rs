@@ -96,6 +96,8 @@ pub enum Event {
     CheckRestoredKeyRemoved { op: usize },
     /// By now, a restored key must have expired on every master.
     CheckRestoredKeyExpired { op: usize },
+    /// By now, a holder must have been told of a flush.
+    CheckFlushReported { op: usize },
     /// A holder is notified if its lock has expired.
     CheckExpiry { worker: usize, op: usize },
     /// The wait of a session ends before its deadline, and the clock is checked again.
@@ -518,6 +520,7 @@ impl World {
             Event::CheckMaxHold { op } => self.check_max_hold(op),
             Event::CheckRestoredKeyRemoved { op } => self.check_restored_key_removed(op),
             Event::CheckRestoredKeyExpired { op } => self.check_restored_key_expired(op),
+            Event::CheckFlushReported { op } => self.check_flush_reported(op),
             Event::CheckExpiry { worker, op } => self.look_at_lease(worker, op),
             Event::Wake { session } => _ = self.runnable.insert(session),
         }

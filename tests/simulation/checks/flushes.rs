@@ -1,16 +1,22 @@
-//! Checks that a flush lets no queued waiter in before the holder has been told, and that flushes starve nobody.
+//! Checks that a holder is told of a flush promptly, that no queued waiter gets in before, and that flushes starve nobody.
 //!
-//! `WaiterBeforeLossReport` applies to the first flush after a quiet time. Each exemption is a limit in failover-details.md.
+//! `LateFlushReport` and `WaiterBeforeLossReport` apply to the first flush after a quiet time. Each exemption is a limit in
+//! failover-details.md.
 
 use redlock::engine::request::{Retry, Role};
 
 use crate::simulation::checks::Violation;
 use crate::simulation::checks::history::Op;
+use crate::simulation::plan::Sharing;
 use crate::simulation::time::{MS, Nanos, SECOND};
-use crate::simulation::world::World;
+use crate::simulation::world::{Event, World};
 
 /// Limit (failover.md): a flush in the first moments of a lease can go unnoticed.
 const SHORTEST_NOTICED_HOLD: Nanos = 200 * MS;
+/// How soon a holder's process notices a flush, according to failover.md. Reading the lease takes a few round trips more.
+const NOTICE_TIME: Nanos = 100 * MS;
+/// Limit (failover-details.md): for a second after the check for one flush of any database, the next is noticed late.
+const CHECK_INTERVAL: Nanos = SECOND;
 /// Limit (failover-details.md): further flushes don't prolong a wait, and don't hold back the attempt that follows it.
 const QUIET_TIME: Nanos = 3 * SECOND;
 /// The longest that one turn takes in [`Scenario::ConstantFlushes`]: the wait after a flush, and a short block.
@@ -39,12 +45,40 @@ impl World {
     pub fn record_flush(&mut self) {
         let now = self.now();
         let is_isolated = now > self.history.flush.at + QUIET_TIME;
-        let is_settled = |&op: &usize| self.history.ops[op].wait.end + SHORTEST_NOTICED_HOLD < now;
-        let leases = self.history.leases.keys().copied();
-        let holders = leases.filter(|&op| self.is_renewed(op) && self.seems_held(op)).filter(is_settled).collect();
+        let holders = self.settled_holders();
         let waiters = self.ops_where(|call| is_isolated && call.is_waiting() && call.has_queued());
         self.safety.forget_tokens();
         self.history.flush = Flush { at: now, holders, waiters };
+    }
+
+    /// Records a flush of any database. If it `has_locks` and is isolated, each holder must soon have been told.
+    pub fn record_any_flush(&mut self, has_locks: bool) {
+        let now = self.now();
+        // Checker limit: the simulated pool drains its idle sessions after the turn that asks for it, and so one look late.
+        let has_pool = self.clients.iter().any(|client| client.plan.sharing != Sharing::Loop);
+        let time_to_report = NOTICE_TIME * (1 + u64::from(has_pool)) + self.plan.time_to_attempt();
+        let previous = self.history.any_flush_at.replace(now);
+        if has_locks && previous.is_none_or(|at| now > at + time_to_report + CHECK_INTERVAL) {
+            for op in self.settled_holders() {
+                self.stats.isolated_flushes += 1;
+                self.schedule_in(time_to_report, Event::CheckFlushReported { op });
+            }
+        }
+    }
+
+    /// Checks that the holder of `op` no longer relies on its lease.
+    pub fn check_flush_reported(&mut self, op: usize) {
+        if self.seems_held(op) {
+            let what = format!("op {op} was not told of a flush: {}", self.describe_lease(op));
+            self.violation(Violation::LateFlushReport, &[op], &what);
+        }
+    }
+
+    /// The operations that have had a renewed lease for long enough to notice a flush.
+    fn settled_holders(&self) -> Vec<usize> {
+        let is_settled = |&op: &usize| self.history.ops[op].wait.end + SHORTEST_NOTICED_HOLD < self.now();
+        let leases = self.history.leases.keys().copied();
+        leases.filter(|&op| self.is_renewed(op) && self.seems_held(op)).filter(is_settled).collect()
     }
 
     /// Whether the holder of `op` has neither been told of a loss nor begun the release.

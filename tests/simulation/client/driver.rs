@@ -145,7 +145,9 @@ impl Leases {
             Scenario::ReleaseByOthers
                 | Scenario::Overload
                 | Scenario::EmptyRestarts
+                | Scenario::IdleRestarts
                 | Scenario::Flushes
+                | Scenario::IdleFlushes
                 | Scenario::ConstantFlushes
         ) {
             workload.deschedules = 0.0;

@@ -122,6 +122,7 @@ impl World {
         let work_time = match self.plan.scenario {
             Scenario::MovingQuorum => self.plan.end.saturating_sub(self.now()),
             Scenario::EmptyRestarts | Scenario::Flushes => self.random.random_range(0..2 * self.plan.ttl_ms * MS),
+            Scenario::IdleFlushes => self.random.random_range(SECOND..3 * SECOND),
             Scenario::RollingFaults if self.workers[worker].is_busy => MS,
             // The first episode only opens the connections. Later leases end in their episode, or outlast two faults.
             Scenario::RollingFaults if self.now() > episode * 2 && self.random.random_bool(0.7) => episode * 3 / 2,

@@ -20,7 +20,7 @@ use crate::simulation::checks::history::Op;
 use crate::simulation::client::driver::drift_ms;
 use crate::simulation::client::holder::{Hold, by_value};
 use crate::simulation::plan::{Sharing, chance, log_uniform, resource_names};
-use crate::simulation::scenarios::{CRON_INTERVAL, Scenario};
+use crate::simulation::scenarios::{CRON_INTERVAL, IDLE_INTERVAL, Scenario};
 use crate::simulation::time::{MS, Nanos, SECOND};
 use crate::simulation::world::{Event, World};
 
@@ -124,6 +124,7 @@ impl World {
             Scenario::SimultaneousCallers => CRON_INTERVAL - self.now() % CRON_INTERVAL,
             Scenario::RollingFaults if self.workers[worker].is_busy => SECOND - self.now() % SECOND,
             Scenario::RollingFaults => self.plan.episode() - self.now() % self.plan.episode(),
+            Scenario::IdleRestarts | Scenario::IdleFlushes => IDLE_INTERVAL - self.now() % IDLE_INTERVAL,
             Scenario::Overload => log_uniform(&mut self.random, self.plan.min_think_time, 20 * MS),
             _ => log_uniform(&mut self.random, self.plan.min_think_time, self.plan.ttl_ms * MS / 2),
         };
