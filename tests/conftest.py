@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import faulthandler
 import gc
+import itertools
 import os
 import platform
 import shlex
@@ -41,7 +42,7 @@ try:
     from support.loops import KINDS as LOOPS
     from support.proxy import Proxy
     from support.scripted import Script, Scripted
-    from support.servers import Server, ServerKind, ServerPool, binaries
+    from support.servers import LOOPBACK, Server, ServerKind, ServerPool, binaries
     from support.tls import Authority, TlsProxy
 except ModuleNotFoundError as error:
     sys.exit(_setup_message(f"the {error.name} module"))  # pytest would print a traceback for any other exception
@@ -204,10 +205,17 @@ def _background_loop() -> Iterator[None]:
 
 
 @pytest.fixture(scope="session")
-def _pool() -> Iterator[ServerPool]:
-    pool = ServerPool()
-    yield pool
-    pool.stop()
+def _pools(_background_loop: None) -> Iterator[dict[tuple[float, ...], ServerPool]]:
+    pools: dict[tuple[float, ...], ServerPool] = {}
+    yield pools
+    for pool in pools.values():
+        pool.stop()
+
+
+@pytest.fixture(scope="session")
+def round_trips() -> tuple[float, ...]:
+    """The round trip to each server of a test in turn. The tests of restarts, failovers and flushes override this."""
+    return LOOPBACK
 
 
 @pytest.fixture(autouse=True)
@@ -218,14 +226,15 @@ def _nothing_shared() -> None:
 
 
 @pytest.fixture
-def masters(_pool: ServerPool, kind: ServerKind) -> Masters:
+def masters(_pools: dict[tuple[float, ...], ServerPool], round_trips: tuple[float, ...], kind: ServerKind) -> Masters:
     """Provides running servers. A test may do anything to them."""
     finish(1.0)  # otherwise a lock of an earlier test could reach the servers of this test
     # The traceback of a failed test keeps its leases registered, which would also fail later tests and reruns.
     registry = Registry.current()
     for number in registry._renewed.copy():
         registry.remove(number)
-    return lambda count: _pool.take(kind, count)
+    pool = _pools.setdefault(round_trips, ServerPool(round_trips))
+    return lambda count: pool.take(kind, count)
 
 
 @pytest.fixture
@@ -243,14 +252,17 @@ def interface(request: pytest.FixtureRequest) -> Iterator[Interface]:
 
 
 @pytest.fixture
-def spawn(kind: ServerKind) -> Iterator[Spawn]:
+def spawn(kind: ServerKind, round_trips: tuple[float, ...]) -> Iterator[Spawn]:
     """Starts servers for this test only."""
     servers: list[Server] = []
+    distances = itertools.cycle(round_trips)
 
     def start(
         *args: str, host: str = "127.0.0.1", password: str | None = None, aof: bool = False, wait: bool = True
     ) -> Server:
-        servers.append(Server(kind, *args, host=host, password=password, aof=aof, wait=wait))
+        servers.append(
+            Server(kind, *args, host=host, password=password, aof=aof, wait=wait, round_trip=next(distances))
+        )
         return servers[-1]
 
     yield start

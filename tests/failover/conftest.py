@@ -1,4 +1,4 @@
-"""Fixtures shared by the failover tests: Sentinel, Redis Cluster, TLS proxies and twemproxy."""
+"""Fixtures shared by the failover tests: latency, Sentinel, Redis Cluster, TLS proxies and twemproxy."""
 
 from __future__ import annotations
 
@@ -11,9 +11,16 @@ from redlock import Redlock
 from support.background import free_port
 from support.locks import HANG_TIMEOUT, TTL_SECONDS, take
 from support.scripted import address_of
+from support.servers import UNEQUAL_DISTANCES
 from support.tls import TlsProxy
 from support.tools import skip_or_fail
 from support.topology import Cluster, SentinelGroup
+
+
+@pytest.fixture(scope="session")
+def round_trips():
+    """Puts every server some milliseconds away, because loopback hides what happens while a reply is on its way."""
+    return UNEQUAL_DISTANCES
 
 
 @pytest.fixture(scope="module")
@@ -25,9 +32,11 @@ def sentinel_groups_by_kind():
 
 
 @pytest.fixture
-def sentinel_group(sentinel_groups_by_kind, kind):
+def sentinel_group(sentinel_groups_by_kind, kind, round_trips):
     """A healthy master, its replica and three sentinels. The next test uses them too, so leave all of them running."""
-    group = sentinel_groups_by_kind.get(kind) or sentinel_groups_by_kind.setdefault(kind, SentinelGroup(kind))
+    if kind not in sentinel_groups_by_kind:
+        sentinel_groups_by_kind[kind] = SentinelGroup(kind, round_trips=round_trips)
+    group = sentinel_groups_by_kind[kind]
     group.wait_for_calm()
     group.master.admin.flushall()
     return group
@@ -43,7 +52,7 @@ def clusters_by_kind():
 
 @pytest.fixture
 def cluster(clusters_by_kind, kind):
-    """A cluster of three shards. The next test uses it too, so leave all nodes running."""
+    """A cluster of three shards, without latency. The next test uses it too, so leave all nodes running."""
     cluster = clusters_by_kind.get(kind) or clusters_by_kind.setdefault(kind, Cluster(kind, node_timeout=30_000))
     for node in cluster.nodes:
         node.admin.flushall()
@@ -51,12 +60,12 @@ def cluster(clusters_by_kind, kind):
 
 
 @pytest.fixture
-def make_cluster(kind):
+def make_cluster(kind, round_trips):
     """Starts clusters for this test only."""
     clusters = []
 
     def start(*args, **options):
-        clusters.append(Cluster(kind, *args, **options))
+        clusters.append(Cluster(kind, *args, round_trips=round_trips, **options))
         return clusters[-1]
 
     yield start

@@ -359,8 +359,8 @@ def test_fenced_lock_waits_for_migration_to_finish(cluster):
 
 
 @pytest.mark.slow
-def test_lease_survives_seed_failover_without_prior_redirect(kind):
-    cluster = Cluster(kind, replicas=1)
+def test_lease_survives_seed_failover_without_prior_redirect(kind, round_trips):
+    cluster = Cluster(kind, replicas=1, round_trips=round_trips)
     try:
         seed, *_, replica = cluster.nodes
         key = cluster.key_at(seed)
@@ -407,9 +407,9 @@ def test_clusterdown_costs_one_vote(kind, masters, caplog):
 
 
 @pytest.mark.timing
-def test_frozen_node_does_not_delay_other_shards_after_failover(kind):
+def test_frozen_node_does_not_delay_other_shards_after_failover(kind, round_trips):
     """A SET is pending on the frozen node, and all nodes briefly reply with CLUSTERDOWN."""
-    cluster = Cluster(kind, replicas=1)
+    cluster = Cluster(kind, replicas=1, round_trips=round_trips)
     frozen, healthy, _, replica = cluster.nodes
     stuck, name = cluster.key_at(frozen), cluster.key_at(healthy)
 
@@ -436,9 +436,9 @@ def test_frozen_node_does_not_delay_other_shards_after_failover(kind):
 
 
 @pytest.mark.slow
-def test_promoted_replica_is_discovered_through_seed(kind):
+def test_promoted_replica_is_discovered_through_seed(kind, round_trips):
     """The redirected connections need the password, too. The second manager's seed is the replica itself."""
-    cluster = Cluster(kind, replicas=1, password="secret")
+    cluster = Cluster(kind, replicas=1, password="secret", round_trips=round_trips)
     try:
         dead, seed, _, replica = cluster.nodes
         key, dlm = cluster.key_at(dead), Redlock([seed.url], **PATIENT)
@@ -504,7 +504,7 @@ def test_cluster_node_without_hello_is_accepted(spawn):
     """As during an upgrade from Redis 5, only the seed identifies itself as a cluster node."""
     seed, owner = spawn("--cluster-enabled", "yes"), spawn("--cluster-enabled", "yes", "--rename-command", "HELLO", "")
     owner.admin.execute_command("CLUSTER", "ADDSLOTS", *range(SLOTS))
-    seed.admin.execute_command("CLUSTER", "MEET", owner.host, owner.port)
+    seed.admin.execute_command("CLUSTER", "MEET", owner.host, owner.local_port)
     wait_until(lambda: all(node.admin.cluster("INFO")["cluster_state"] == "ok" for node in (seed, owner)), 30)
     lock = manager([seed]).lock("r", TTL)
     assert lock
@@ -554,9 +554,9 @@ def test_unrelated_server_at_announced_address_is_rejected(interface, spawn, mak
 
 
 @pytest.mark.slow
-def test_lease_survives_failover_of_only_shard(kind):
+def test_lease_survives_failover_of_only_shard(kind, round_trips):
     """The client was never redirected, and knows the replica only by its announced address."""
-    cluster = Cluster(kind, shards=1, replicas=1)
+    cluster = Cluster(kind, shards=1, replicas=1, round_trips=round_trips)
     try:
         seed, replica = cluster.nodes
         wait_until(lambda: len(seed.admin.execute_command("CLUSTER SLOTS")[0]) == 4, 30, "the replica in the slot map")

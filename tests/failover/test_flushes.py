@@ -18,8 +18,8 @@ from support import programs
 from support.command import command, urls
 from support.locks import HANG_TIMEOUT, flush, held, occupy, take, warm
 from support.loops import run
-from support.restarts import LONG_TTL, as_user, flushing, grace_periods, lock_once, stranger
-from support.scripted import Action
+from support.restarts import IDLE_SPELL, LONG_TTL, as_user, flushing, grace_periods, lock_once, stranger
+from support.scripted import OK, Action
 from support.servers import wait_until
 from support.topology import SERVICE
 
@@ -171,6 +171,49 @@ def test_flush_is_noticed_early_in_a_block(server):
         assert lease.lost.wait(0.3)
 
 
+@pytest.mark.timing
+@pytest.mark.parametrize(
+    "interface, is_announced_elsewhere",
+    [("threads", False), ("asyncio", False), ("asyncio", True)],
+    indirect=["interface"],
+)
+def test_each_flush_after_idle_spell_is_noticed_promptly(interface, server, is_announced_elsewhere):
+    """The announcement of an earlier flush may still be unread, on the block's own connection or on another."""
+    dlm = interface.manager([server])
+    first_holder = Redlock([server.url]) if is_announced_elsewhere else dlm
+    with first_holder.mutex("r", ttl=3):
+        wait_for_listeners(server)
+    for _ in range(2):
+        server.client(db=1).flushdb()
+        time.sleep(IDLE_SPELL)
+        lease = take(dlm, ttl=LONG_TTL)
+        time.sleep(0.25)
+        flush([server])
+        wait_until(lambda: lease.lost, 0.3)  # noqa: B023 - called in this iteration
+        with pytest.raises(LockLost, match=FLUSHED):
+            lease.release()
+
+
+@pytest.mark.slow
+def test_holder_listens_again_after_crash_during_first_request(interface, spawn, make_proxy):
+    server = spawn(aof=True)
+    network = make_proxy(server)
+    lease = take(interface.manager([network]), ttl=LONG_TTL)
+    server.freeze()
+    wait_until(lambda: any(b"TRACKING" in link.sent for link in network.links), what="the request for tracking")
+    server.restart()
+    wait_for_listeners(server)
+    flush([server])
+    wait_until(lambda: lease.lost)
+
+
+def test_tracking_is_requested_again_after_transient_error(interface, scripted):
+    errors = [b"-BUSY Redis is busy running a script\r\n"]
+    server = scripted(lambda command: (errors.pop() if errors else OK) if command.name == "CLIENT" else None)
+    with interface.manager([server]).mutex("r", ttl=LONG_TTL):
+        wait_until(lambda: len(server.named("CLIENT")) == 2, what="a second request")
+
+
 # -- queued waiters ----------------------------------------------------------------------------------------------------
 
 LOCKS = {
@@ -188,6 +231,43 @@ def test_queued_waiter_is_held_back(interface, server, lock):
         flushed_at = time.monotonic()
         flush([server])
     assert entered.result() >= flushed_at + FLUSH_WAIT
+
+
+@pytest.mark.timing
+def test_flush_that_blocks_the_server_holds_back_every_waiter(interface, server):
+    """The tickets are refreshed at different times, so that some are a second old when the server responds again."""
+    slow_flush = """
+        local function now() local time = redis.call('time') return time[1] + time[2] / 1e6 end
+        local start = now()
+        while now() < start + 0.4 do end
+        redis.call('flushdb')
+    """
+    dlm = interface.manager([server])
+    with contextlib.ExitStack() as stack:
+        waiters = []
+        for name in map(str, range(8)):
+            occupy([server], name)
+            waiters.append(stack.enter_context(queued(server, dlm.mutex(name, timeout=HANG_TIMEOUT), name)))
+            time.sleep(0.06)
+        flushed_at = time.monotonic()
+        server.admin.eval(slow_flush, 0)
+    assert min(entered.result() for entered in waiters) >= flushed_at + FLUSH_WAIT
+
+
+@pytest.mark.slow
+def test_waiter_whose_ticket_may_have_expired_is_held_back(server):
+    async def main():
+        occupy([server])
+        waiter = asyncio.create_task(AsyncRedlock([server.url]).mutex("r", renew=False).acquire())
+        await asyncio.to_thread(wait_until, lambda: server.waiters("r") and server.info("tracking_total_keys") >= 2)
+        await asyncio.sleep(0.1)  # for the replies that are on their way
+        flushed_at = time.monotonic()
+        flush([server])
+        time.sleep(1.1)  # noqa: ASYNC251 - blocks the event loop for longer than a ticket lives
+        await waiter
+        assert time.monotonic() >= flushed_at + FLUSH_WAIT
+
+    run(main())
 
 
 @pytest.mark.timing
@@ -313,7 +393,9 @@ def test_wait_is_logged(server, caplog):
     occupy([server])
     with queued(server, Redlock([server.url]).mutex("r", timeout=HANG_TIMEOUT)):
         flush([server])
-    assert caplog.messages == ["the database of lock 'r' was flushed; its queue waits 2s, so that the holder can stop"]
+    assert caplog.messages == [
+        "the database of lock 'r' may have been flushed; its queue waits 2s, so that the holder can stop"
+    ]
 
 
 @pytest.mark.timing
@@ -330,20 +412,6 @@ def test_checks_of_many_leases_delay_no_renewal(server, make_proxy):
         network.delay = 0
     for lease in leases:
         lease.release()
-
-
-@pytest.mark.timing
-def test_ticket_that_expired_beside_flush_of_another_database_causes_no_wait(server):
-    async def main():
-        occupy([server])
-        waiter = asyncio.create_task(AsyncRedlock([server.url]).mutex("r", renew=False).acquire())
-        await asyncio.to_thread(wait_until, lambda: server.waiters("r") and server.info("tracking_total_keys") >= 2)
-        server.client(db=1).flushdb()
-        server.admin.delete("r")
-        time.sleep(1.3)  # noqa: ASYNC251 - blocks the event loop for longer than a ticket lives
-        await asyncio.wait_for(waiter, FLUSH_WAIT / 2)
-
-    run(main())
 
 
 @pytest.mark.timing

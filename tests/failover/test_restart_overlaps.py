@@ -20,6 +20,7 @@ from support.programs import Program, source_of
 from support.restarts import (
     ASSUMED_RESTART,
     GRACE_PERIOD,
+    IDLE_SPELL,
     LONG_TTL,
     RESTART,
     USER_WITHOUT_INFO,
@@ -157,6 +158,30 @@ def test_block_that_outlasts_its_ttl_keeps_rivals_out(spawn, host):
         server.restart()
         time.sleep(1)
         assert_refused(stranger(server), timeout=0)
+
+
+@pytest.mark.timing
+@pytest.mark.parametrize("interface, fault", [("threads", "restart"), ("asyncio", "failover")], indirect=["interface"])
+def test_second_fault_after_idle_spell_lets_no_rival_in(interface, spawn, make_proxy, fault):
+    """The same processes meet both faults, and hold no lease in between."""
+    server = spawn()
+    address = make_proxy(server)
+    dlm, rival = interface.manager([address]), stranger(address)
+    for _ in range(2):
+        if fault == "failover":
+            replica = spawn()
+            replicate(server, replica)
+            cut_off(replica)
+        time.sleep(IDLE_SPELL)
+        with pytest.raises(LockLost, match=RESTART), dlm.mutex("r", ttl=LONG_TTL) as lease:
+            assert_refused(rival, timeout=0)
+            if fault == "failover":
+                replica.admin.replicaof("NO", "ONE")
+                address.repoint(server := replica)
+            else:
+                server.restart()
+            assert isinstance(assert_refused(rival, timeout=0), LockContended)
+            assert server.get("r") == lease.key
 
 
 @pytest.mark.timing
@@ -389,17 +414,26 @@ def test_failover_to_standby_that_was_never_a_replica(spawn, make_proxy):
 
 @pytest.mark.timing
 @pytest.mark.parametrize(
-    "is_master_killed, host, login",
-    [(True, "threads", ""), (False, "threads", ""), (False, "blocked loop", ""), (False, "threads", "app:secret@")],
+    "is_master_killed, host, login, query",
+    [
+        (True, "threads", "", ""),
+        (False, "threads", "", ""),
+        (False, "blocked loop", "", ""),
+        (False, "threads", "app:secret@", ""),
+        (False, "threads", "", "?sentinel_username=deaf&sentinel_password=secret"),
+        (False, "asyncio", "", "?sentinel_username=deaf&sentinel_password=secret"),
+    ],
 )
-def test_sentinel_failover(kind, pair, is_master_killed, host, login):
-    """A master that stays up also keeps the holder's connection open."""
+def test_sentinel_failover(kind, round_trips, pair, is_master_killed, host, login, query):
+    """A master that stays up also keeps the holder's connection open. With a query, the holder cannot subscribe."""
     master, replica = pair
-    sentinel = Sentinel(kind, master, None)
+    sentinel = Sentinel(
+        kind, master, None, config="user deaf on >secret resetchannels +@all\n", round_trip=round_trips[0]
+    )
     try:
         wait_until(lambda: [each["flags"] for each in sentinel.admin.sentinel_slaves(SERVICE)] == ["slave"], GOSSIP)
         cut_off(replica)
-        service = SimpleNamespace(url=f"redis+sentinel://{login}{sentinel.host}:{sentinel.port}/{SERVICE}")
+        service = SimpleNamespace(url=f"redis+sentinel://{login}{sentinel.host}:{sentinel.port}/{SERVICE}{query}")
         with contest(service, expected=ASSUMED_RESTART if login else RESTART, host=host):
             if is_master_killed:
                 master.kill()

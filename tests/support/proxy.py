@@ -10,18 +10,23 @@ import socket
 import struct
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from .background import BACKGROUND_LOOP, Listener, free_port
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from .servers import Server
-    from .tls import TlsProxy
 
 CHUNK = 65_536
 SET = b"$3\r\nSET\r\n"
+
+
+class Target(Protocol):
+    """Where a proxy leads: a server, or another proxy."""
+
+    host: str
+    port: int
 
 
 class Mode(Enum):
@@ -67,7 +72,7 @@ class Proxy:
         links: all connections so far, in order.
     """
 
-    def __init__(self, server: Server | TlsProxy, seed: int = 1) -> None:
+    def __init__(self, server: Target, seed: int = 1) -> None:
         self.target = (server.host, server.port)
         self.host = "127.0.0.1"
         self.mode = Mode.PASS
@@ -108,7 +113,7 @@ class Proxy:
         """Send RST on every open client connection, as a machine does after a reboot, or on the ``newest`` only."""
         BACKGROUND_LOOP.run(self._end_links(rst=True, newest=newest))
 
-    def repoint(self, server: Server | Proxy) -> None:
+    def repoint(self, server: Target) -> None:
         """Give the proxy's address to another server, and reset the open connections."""
         self.target = (server.host, server.port)
         self.reset()

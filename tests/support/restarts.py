@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from .servers import Server
 
 GRACE_PERIOD = 2.0  # seconds
+IDLE_SPELL = 1.2  # seconds; longer than the engine's intervals between checks, and until it distrusts a connection
 LONG_TTL = 120  # seconds; no renewal is due during a test, so only a restart explains one
 RESTART = "restart or failover"  # part of the message of a loss
 ASSUMED_RESTART = "may have restarted"  # part of that message, and of the log, where no identity shows a restart

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from typing import TYPE_CHECKING, Any
 
 import redis
 from redis.crc import key_slot
 
-from .servers import Server, ServerKind, wait_until
+from .background import BUS
+from .servers import LOOPBACK, Server, ServerKind, wait_until
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterator, Sequence
 
 SERVICE = "main"
 NEVER_MS = 60_000  # long enough that sentinels never start a failover on their own during a test
@@ -33,15 +35,22 @@ class Sentinel(Server):
     """One sentinel. It saves its state in its configuration file, which ends with the lines in ``config``."""
 
     def __init__(
-        self, kind: ServerKind, master: Server, password: str | None, down_after: int = NEVER_MS, config: str = ""
+        self,
+        kind: ServerKind,
+        master: Server,
+        password: str | None,
+        down_after: int = NEVER_MS,
+        config: str = "",
+        *,
+        round_trip: float = 0.0,
     ) -> None:
         self._config_text = _sentinel_config(master, down_after, password) + config
-        super().__init__(kind, password=password)
+        super().__init__(kind, password=password, round_trip=round_trip)
 
     def _command(self) -> list[str]:
         path = self.directory / "sentinel.conf"
         if not path.exists():
-            path.write_text(f"port {self.port}\nbind {self.host}\n{self._config_text}")
+            path.write_text(f"port {self.local_port}\nbind {self.host}\n{self._config_text}")
         return [str(self.kind.binary()), str(path), "--sentinel"]
 
     def ask(self, *words: str) -> Any:
@@ -75,6 +84,7 @@ class SentinelGroup:
         sentinel_password: the password of the sentinels.
         down_after: how many milliseconds the master may be unresponsive before a failover. If short, a stall of a busy
             machine causes one.
+        round_trips: the round trip to each server in turn.
     """
 
     def __init__(
@@ -83,8 +93,11 @@ class SentinelGroup:
         password: str | None = None,
         sentinel_password: str | None = None,
         down_after: int = NEVER_MS,
+        *,
+        round_trips: Sequence[float] = LOOPBACK,
     ) -> None:
         self._sentinel_password, self._down_after = sentinel_password, down_after
+        self._round_trips = itertools.cycle(round_trips)
         self.servers: list[Server] = []
         self.sentinels: list[Sentinel] = []
         with _stopped_if_it_fails(self):
@@ -92,12 +105,16 @@ class SentinelGroup:
 
     def _start(self, kind: ServerKind, password: str | None) -> None:
         auth = ("--masterauth", password) if password else ()
+        args = (*auth, "--repl-diskless-sync-delay", "0")
         for _ in range(2):
-            self.servers.append(Server(kind, *auth, "--repl-diskless-sync-delay", "0", password=password))
+            self.servers.append(Server(kind, *args, password=password, round_trip=next(self._round_trips)))
         first, second = self.servers
         second.admin.replicaof(first.host, str(first.port))  # first, or the sentinels notice it ten seconds late
         for _ in range(3):
-            self.sentinels.append(Sentinel(kind, first, self._sentinel_password, self._down_after))
+            round_trip = next(self._round_trips)
+            self.sentinels.append(
+                Sentinel(kind, first, self._sentinel_password, self._down_after, round_trip=round_trip)
+            )
         self.wait_for_calm()
 
     def demote(self) -> None:
@@ -175,6 +192,7 @@ class Cluster:
         password: the password of all nodes.
         spread: whether the replicas are divided among all shards instead.
         node_timeout: how many milliseconds a node may be unresponsive before it counts as failed.
+        round_trips: the round trip from a client to each node in turn.
 
     Attributes:
         nodes: the members of the cluster.
@@ -190,7 +208,9 @@ class Cluster:
         *,
         spread: bool = False,
         node_timeout: int = 1500,
+        round_trips: Sequence[float] = LOOPBACK,
     ) -> None:
+        self._round_trips = itertools.cycle(round_trips)
         self._kind, self._password, self._spread, self._node_timeout = kind, password, spread, node_timeout
         self.nodes: list[Server] = []
         self.removed: list[Server] = []
@@ -200,7 +220,7 @@ class Cluster:
             self._join(shards)
 
     def _start_node(self) -> Server:
-        self.nodes.append(_node(self._kind, self._password, self._node_timeout))
+        self.nodes.append(_node(self._kind, self._password, self._node_timeout, next(self._round_trips)))
         return self.nodes[-1]
 
     def _join(self, shards: int) -> None:
@@ -217,7 +237,7 @@ class Cluster:
     def _meet(self, newcomers: list[Server]) -> None:
         for node in newcomers:
             for other in self.nodes[: self.nodes.index(node)]:  # this is faster than gossip
-                _run(node, "MEET", other.host, other.port)
+                _run(node, "MEET", other.host, other.port, other.local_port + BUS)
         wait_until(lambda: all(self._is_complete(node) for node in self.nodes), GOSSIP, "a complete cluster")
 
     def _is_complete(self, node: Server) -> bool:
@@ -302,7 +322,7 @@ class Cluster:
         auth = ["AUTH", target.password] if target.password else []
         for slot in {key_slot(key) for key in source.keys()}.intersection(slots):  # noqa: SIM118 - not a dict
             while keys := _run(source, "GETKEYSINSLOT", slot, 100):
-                _ask(source, "MIGRATE", target.host, target.port, "", 0, 5000, *auth, "KEYS", *keys)
+                _ask(source, "MIGRATE", target.host, target.local_port, "", 0, 5000, *auth, "KEYS", *keys)
 
     def add_nodes(self, count: int = 1) -> list[Server]:
         """Add masters without slots. Adding several together saves time, since a new master waits for two seconds."""
@@ -340,12 +360,11 @@ class Cluster:
             node.stop()
 
 
-def _node(kind: ServerKind, password: str | None, timeout: int) -> Server:
+def _node(kind: ServerKind, password: str | None, timeout: int, round_trip: float) -> Server:
     auth = ("--masterauth", password) if password else ()
     timing = ("--cluster-node-timeout", str(timeout), "--cluster-replica-validity-factor", "0")
-    return Server(
-        kind, "--cluster-enabled", "yes", *timing, "--repl-diskless-sync-delay", "0", *auth, password=password
-    )
+    args = ("--cluster-enabled", "yes", *timing, "--repl-diskless-sync-delay", "0", *auth)
+    return Server(kind, *args, password=password, round_trip=round_trip)
 
 
 def _epoch(node: Server, according_to: Server) -> int:
