@@ -13,18 +13,20 @@ from redlock._core.exceptions import describe_loss
 from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
+from redlock.cli.child import Child
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, shell_exit_code
-from redlock.cli.process import Child, Signals, running_watchdog
+from redlock.cli.signals import Signals
 from redlock.cli.status import describe_holder
 from redlock.cli.supervisor import Exit, Supervisor
 from redlock.cli.terminal import Terminal
+from redlock.cli.watchdog import running_watchdog
 
 if TYPE_CHECKING:
     import argparse
     from collections.abc import Callable
 
     from redlock import Lease, Redlock, Semaphore
-    from redlock.cli.process import Watchdog
+    from redlock.cli.watchdog import Watchdog
 
 # Exit codes. Shells use the last two as well.
 LOST = 76  # also used when --max-hold elapses
@@ -58,7 +60,7 @@ def run(options: argparse.Namespace) -> int:
         except CannotObtainLock as error:
             return _report_not_acquired(out, manager, options, error)
 
-        # After a restart of Redis, only a block keeps others out until the job has stopped.
+        # After a restart of Redis, only a block keeps others out until the job has exited.
         lease._is_supervised = True
         child_exit = None
         with suppress(LockLost), lease:  # the exit code reports the loss

@@ -8,14 +8,17 @@ from math import inf
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redlock._redlock import now, printable
-from redlock.cli.process import POLL_INTERVAL, Ending, group_exists, terminate
+from redlock.cli.child import Ending
+from redlock.cli.group import POLL_INTERVAL, group_exists, terminate
 
 if TYPE_CHECKING:
     import argparse
 
     from redlock import Lease
+    from redlock.cli.child import Child
     from redlock.cli.output import Output
-    from redlock.cli.process import Child, Signals, Watchdog
+    from redlock.cli.signals import Signals
+    from redlock.cli.watchdog import Watchdog
 
 # Seconds after --max-hold at which the watchdog terminates the child, in case this process is stopped.
 _WATCHDOG_DELAY = 0.5
@@ -43,7 +46,7 @@ class _Phase(enum.Enum):
     RUNNING = enum.auto()
     """The child has not exited."""
     DRAINING = enum.auto()
-    """The child has exited after a request to stop. The rest of its group gets as long as it needs."""
+    """The child has exited on request. The rest of its group gets as long as it needs."""
     TERMINATING = enum.auto()
     """The group was sent SIGTERM, and has ``--kill-after`` to exit."""
     KILLING = enum.auto()
@@ -120,7 +123,7 @@ class Supervisor:
 
     def _advance(self) -> None:
         """Take the steps that follow from the child's exit, or from the time."""
-        if self._phase is _Phase.RUNNING and self._child.ending is Ending.STOPPED:
+        if self._phase is _Phase.RUNNING and self._child.ending is Ending.REQUESTED:
             self._drain()
         if self._phase is _Phase.RUNNING and self._child.ending is Ending.CRASHED:
             self._out.info(f"{self._name}: a signal ended the command; terminating its other processes")

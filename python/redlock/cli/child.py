@@ -1,0 +1,179 @@
+"""The child process of ``redlock run``: starting it, forwarding signals to it, and classifying its exit."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import errno
+import os
+import signal
+import subprocess
+import time
+from math import inf
+
+from redlock.cli.group import POLL_INTERVAL, signal_group, terminate
+from redlock.cli.signals import available_signals
+from redlock.cli.terminal import InterruptListener, Terminal
+
+# Signals that Python or `Terminal` ignores. Their default handling is restored in the child.
+_RESTORED = available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
+_INTERRUPTS = {signal.SIGINT, signal.SIGQUIT}
+_BACKGROUND_IO_STOPS = available_signals("SIGTTIN", "SIGTTOU")  # stop a background process that uses the terminal
+_JOB_CONTROL_STOPS = (*available_signals("SIGTSTP"), *_BACKGROUND_IO_STOPS)
+
+_PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
+
+
+class Ending(enum.Enum):
+    """How the child process exited, which decides what happens to the rest of its group."""
+
+    FINISHED = enum.auto()
+    """By its own choice. Any other processes were meant to outlive the child."""
+    REQUESTED = enum.auto()
+    """After someone asked the whole group to exit. That person or supervisor can escalate."""
+    CRASHED = enum.auto()
+    """Through any other signal. Nothing has told the other processes, or will."""
+
+
+class Child:
+    """The child process, running in its own process group.
+
+    Attributes:
+        group: the process group ID, which is also the child's PID.
+        is_stopped: set when the child is suspended, and cleared by :meth:`resume`. This process must then suspend
+            itself too, by calling :meth:`suspend_parent` before :meth:`resume`.
+        exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
+        ending: how the child exited. Set together with ``exit_code``.
+
+    Args:
+        argv: the program and its arguments.
+        environment: the child's environment variables.
+        terminal: the terminal that the child may use.
+
+    Raises:
+        OSError: the program cannot be started.
+    """
+
+    def __init__(self, argv: list[str], environment: dict[str, str], terminal: Terminal) -> None:
+        self._terminal = terminal
+        self.is_stopped: bool = False
+        self.exit_code: int | None = None
+        self.ending: Ending | None = None
+        self._group_signals: set[int] = set()  # the signals that others sent to the whole group
+        self._listener: InterruptListener | None = None
+        # On Linux, adopt the child's orphans. If init did not reap them, the group would never be empty.
+        with contextlib.suppress(ImportError, OSError, AttributeError):
+            import ctypes  # noqa: PLC0415 - only `redlock run` needs it
+
+            ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        try:
+            self.group: int = _spawn(argv, environment, terminal)
+        except OSError as error:
+            if error.errno != errno.ENOEXEC:
+                raise
+            # The file may be a script without a `#!` line, which only a shell can run.
+            self.group = _spawn(["/bin/sh", "-c", 'exec "$0" "$@"', *argv], environment, terminal)
+        terminal.lend(self.group)  # first, because a program may check only once whether it is in the foreground
+        if terminal.can_lend:
+            with contextlib.suppress(OSError):  # the child has left its group, or no process can be started
+                self._listener = InterruptListener(self.group)
+
+    def send_signal(self, number: int) -> None:
+        """Send a signal to the child's whole process group."""
+        signal_group(self.group, number)
+
+    def stop_listening(self) -> None:
+        """Record whether the terminal has interrupted the group, and remove the listener from the group."""
+        listener, self._listener = self._listener, None
+        if listener and listener.finish():
+            self._group_signals.add(signal.SIGINT)
+
+    def belongs_to_another_user(self) -> bool:
+        """Return whether the whole group runs as another user, as under sudo, and so cannot be signaled."""
+        for _ in range(2):  # macOS also denies signals to a group of zombies, so retry after reaping
+            try:
+                os.killpg(self.group, 0)
+            except PermissionError:
+                time.sleep(POLL_INTERVAL)  # gives init time to reap orphans
+                self.reap()
+            except ProcessLookupError:
+                return False
+            else:
+                return False
+        return True
+
+    def forward_signal(self, number: int) -> None:
+        """Forward a signal received by this process to the child's process group."""
+        if number == signal.SIGTSTP:
+            self.send_signal(signal.SIGSTOP)  # SIGTSTP has no effect in a session without a terminal
+            self.is_stopped = True
+        elif number == signal.SIGINT and self.exit_code is not None:
+            terminate(self.group, inf)  # a second Ctrl-C: a script's background processes ignore SIGINT
+        elif number != signal.SIGCHLD:
+            self._group_signals.add(number)
+            self.send_signal(number)
+
+    def reap(self) -> None:
+        """Collect the status of exited and stopped children, including adopted orphans."""
+        with contextlib.suppress(ChildProcessError):
+            while True:
+                pid, status = os.waitpid(-1, os.WNOHANG | os.WUNTRACED)
+                if pid == 0:
+                    return
+                if os.WIFSTOPPED(status) and (pid == self.group or self.exit_code is not None):
+                    self._handle_stop(os.WSTOPSIG(status))  # the child's survivors may need the terminal too
+                elif pid == self.group:
+                    self.exit_code = os.waitstatus_to_exitcode(status)
+                    self._terminal.reclaim(self.group)
+                    self.stop_listening()
+                    self.ending = _classify_exit(self.exit_code, self._group_signals)
+
+    def _handle_stop(self, number: int) -> None:
+        # `fg` gives the terminal to this process without sending a signal if the job is already running, so hand the
+        # terminal over lazily, when the child is stopped for trying to use it.
+        if number in _BACKGROUND_IO_STOPS:
+            has_terminal = self._terminal.lend(self.group)
+            if has_terminal:
+                self.send_signal(signal.SIGCONT)
+                return
+        if number in _JOB_CONTROL_STOPS:
+            self.is_stopped = True
+
+    def suspend_parent(self) -> None:
+        """Suspend this process until the shell resumes the job. The child is still stopped on return.
+
+        If there is no shell to resume the job, the kernel ignores the signal and this method returns immediately.
+        """
+        self._terminal.reclaim(self.group)
+        handler = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGTSTP)
+        signal.signal(signal.SIGTSTP, handler)
+
+    def resume(self) -> None:
+        """Resume the stopped child."""
+        self.is_stopped = False
+        if self.exit_code is None:  # after that, Ctrl-C must reach this process
+            self._terminal.lend(self.group)
+        self.send_signal(signal.SIGCONT)
+
+
+def _classify_exit(code: int, group_signals: set[int]) -> Ending:
+    """Return how a child exited. If it succeeds or dies of another signal, it has survived SIGINT or SIGQUIT."""
+    has_obeyed_interrupt = group_signals & _INTERRUPTS and (code > 0 or -code in _INTERRUPTS)
+    if signal.SIGTERM in group_signals or has_obeyed_interrupt:
+        return Ending.REQUESTED
+    if code < 0 or (code != 0 and signal.SIGHUP in group_signals):
+        return Ending.CRASHED
+    return Ending.FINISHED
+
+
+def _spawn(argv: list[str], environment: dict[str, str], terminal: Terminal) -> int:
+    """Start a program in its own process group and return the group ID."""
+    # Avoid `fork`: Python cannot safely continue after a fork if other threads were running.
+    if terminal.can_lend:
+        return os.posix_spawnp(argv[0], argv, environment, setsigdef=_RESTORED, setpgroup=0)
+    # `posix_spawn` cannot create a session if Python was built against an old glibc, as conda's is.
+    stdin = subprocess.DEVNULL if terminal.is_used_by_shell else None
+    child = subprocess.Popen(argv, env=environment, stdin=stdin, close_fds=False, start_new_session=True)  # noqa: S603
+    child.returncode = 0  # `Child.reap` waits for the child, so `Popen` must not
+    return child.pid
