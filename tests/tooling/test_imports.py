@@ -1,4 +1,4 @@
-"""There are no import cycles between modules, in Python or in Rust.
+"""There are no import cycles between modules, in Python or in Rust, and every module can be imported on Windows.
 
 Python modules import at the top of the file, never inside functions. Only the top-level package and the CLI may import
 lazily.
@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 import redlock
+from support.programs import run, source_of
 
 pytestmark = pytest.mark.one_python
 
@@ -52,6 +53,12 @@ def test_no_function_level_imports(name):
     functions = [node for node in nodes if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef))]
     inner = [node for function in functions for node in ast.walk(function)]
     assert [node.lineno for node in inner if isinstance(node, (ast.Import, ast.ImportFrom))] == []
+
+
+def test_modules_import_without_posix_names():
+    """`make test-windows` checks the real thing, but is not part of `make test`."""
+    names = [name for name, path in MODULES.items() if path.suffix == ".py" and not name.endswith("__main__")]
+    assert run(source_of("without_posix"), *names, prelude="").split() == names
 
 
 def rust_layers() -> dict[str, int]:
