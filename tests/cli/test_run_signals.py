@@ -54,8 +54,8 @@ crash            TERM terminate -9        TERM terminate -9        TERM terminat
 
                  background, cleanup      background, kill 0       background, exit 0
 SIGTERM          TERM drain -15           TERM drain -15           TERM drain 0
-SIGINT           INT drain -2             INT+TERM terminate -15   INT leave 0
-Ctrl-C           INT drain -2             INT+TERM terminate -15   INT leave 0
+SIGINT           INT drain -2             INT+TERM drain -15       INT leave 0
+Ctrl-C           INT drain -2             INT+TERM drain -15       INT leave 0
 reload           USR1+TERM terminate -10  USR1+TERM terminate -15  USR1 leave 0
 closed terminal  HUP+TERM terminate -1    HUP+TERM terminate -15   HUP leave 0
 crash            TERM terminate -9        TERM terminate -9        TERM terminate -9
@@ -222,6 +222,7 @@ def test_rule(masters, tmp_path, event, column, cell):
         ("SIGINT", "trap 'exit 1' INT", "INT drain 1"),
         ("SIGQUIT", "trap 'exit 1' QUIT", "QUIT drain 1"),
         ("Ctrl-\\", "trap 'exit 1' QUIT", "QUIT drain 1"),
+        ("Ctrl-C", "exec > >(:); wait $!; trap 'echo into a closed pipe' INT", "INT drain -13"),
         ("Ctrl-C", "trap 'kill -HUP $$' INT", "INT+TERM terminate -1"),  # after a hangup, nobody could escalate
         ("SIGQUIT", "trap 'kill -KILL $$' QUIT", "QUIT+TERM terminate -9"),
         ("SIGHUP", "trap 'exit 1' HUP", "HUP+TERM terminate 1"),

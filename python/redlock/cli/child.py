@@ -18,6 +18,8 @@ from redlock.cli.terminal import InterruptListener, Terminal
 # Signals that Python or `Terminal` ignores. Their default handling is restored in the child.
 _RESTORED = available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
 _INTERRUPTS = available_signals("SIGINT", "SIGQUIT")
+# Signals that a script can die of while it obeys an interrupt: its trap may run `kill 0`, or print into a closed pipe.
+_INTERRUPT_EFFECTS = (*_INTERRUPTS, *available_signals("SIGTERM", "SIGPIPE"))
 _BACKGROUND_IO_STOPS = available_signals("SIGTTIN", "SIGTTOU")  # stop a background process that uses the terminal
 _JOB_CONTROL_STOPS = (*available_signals("SIGTSTP"), *_BACKGROUND_IO_STOPS)
 
@@ -158,8 +160,8 @@ class Child:
 
 
 def _classify_exit(code: int, group_signals: set[int]) -> Ending:
-    """Return how a child exited. If it succeeds or dies of another signal, it has survived SIGINT or SIGQUIT."""
-    has_obeyed_interrupt = group_signals.intersection(_INTERRUPTS) and (code > 0 or -code in _INTERRUPTS)
+    """Return how a child exited. If it succeeds or dies of an unrelated signal, it has survived any interrupt."""
+    has_obeyed_interrupt = group_signals.intersection(_INTERRUPTS) and (code > 0 or -code in _INTERRUPT_EFFECTS)
     if signal.SIGTERM in group_signals or has_obeyed_interrupt:
         return Ending.REQUESTED
     if code < 0 or (code != 0 and signal.SIGHUP in group_signals):
