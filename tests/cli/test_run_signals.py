@@ -43,6 +43,7 @@ Ctrl-C           INT wait 0               INT+TERM wait 0          INT wait 0   
 reload           USR1 wait 0              USR1 wait 0              USR1+TERM terminate -10  USR1+TERM terminate -10
 closed terminal  HUP wait 0               HUP+TERM wait 0          HUP+TERM terminate -1    HUP+TERM terminate -1
 crash            .                        TERM terminate -9        TERM terminate -9        TERM terminate -9
+crash in script  .                        .                        TERM terminate 137       TERM terminate 137
 
                  foreground, cleanup      foreground, kill 0       foreground, exit 0
 SIGTERM          TERM drain -15           TERM drain -15           TERM wait 0
@@ -51,6 +52,7 @@ Ctrl-C           INT wait 0               INT wait -15             INT wait 0
 reload           USR1+TERM terminate -10  USR1+TERM terminate -15  USR1 wait 0
 closed terminal  HUP+TERM terminate -1    HUP+TERM terminate -15   HUP wait 0
 crash            TERM terminate -9        TERM terminate -9        TERM terminate -9
+crash in script  TERM terminate 137       TERM terminate -15       TERM terminate 137
 
                  background, cleanup      background, kill 0       background, exit 0
 SIGTERM          TERM drain -15           TERM drain -15           TERM drain 0
@@ -59,6 +61,7 @@ Ctrl-C           INT drain -2             INT+TERM drain -15       INT leave 0
 reload           USR1+TERM terminate -10  USR1+TERM terminate -15  USR1 leave 0
 closed terminal  HUP+TERM terminate -1    HUP+TERM terminate -15   HUP leave 0
 crash            TERM terminate -9        TERM terminate -9        TERM terminate -9
+crash in script  TERM terminate 137       TERM terminate -15       TERM terminate 137
 """
 
 # The cells that run in `make test`.
@@ -66,6 +69,7 @@ FAST = {
     ("SIGTERM", "foreground"),
     ("Ctrl-C", "background, kill 0"),
     ("crash", "pool"),
+    ("crash in script", "foreground"),
 }
 
 # A column is a Bash script, optionally with a trap. `pool` is a program that terminates its worker and waits for it.
@@ -221,11 +225,13 @@ def test_rule(masters, tmp_path, event, column, cell):
         ("SIGTERM", "trap 'exit 5' TERM", "TERM drain 5"),
         ("SIGINT", "trap 'exit 1' INT", "INT drain 1"),
         ("SIGQUIT", "trap 'exit 1' QUIT", "QUIT drain 1"),
+        ("Ctrl-C", "trap 'exit 137' INT", "INT drain 137"),
         ("Ctrl-\\", "trap 'exit 1' QUIT", "QUIT drain 1"),
         ("Ctrl-C", "exec > >(:); wait $!; trap 'echo into a closed pipe' INT", "INT drain -13"),
         ("Ctrl-C", "trap 'kill -HUP $$' INT", "INT+TERM terminate -1"),  # after a hangup, nobody could escalate
         ("SIGQUIT", "trap 'kill -KILL $$' QUIT", "QUIT+TERM terminate -9"),
         ("SIGHUP", "trap 'exit 1' HUP", "HUP+TERM terminate 1"),
+        ("reload", "trap 'exit 134' USR1", "USR1 leave 134"),
     ],
 )
 def test_rule_for_other_trap(masters, tmp_path, event, trap, cell):

@@ -34,7 +34,7 @@ class Ending(enum.Enum):
     REQUESTED = enum.auto()
     """After someone asked the whole group to exit. That person or supervisor can escalate."""
     CRASHED = enum.auto()
-    """Through any other signal. Nothing has told the other processes, or will."""
+    """Through any other signal, or with exit code 137. Nothing has told the other processes, or will."""
 
 
 class Child:
@@ -164,7 +164,9 @@ def _classify_exit(code: int, group_signals: set[int]) -> Ending:
     has_obeyed_interrupt = group_signals.intersection(_INTERRUPTS) and (code > 0 or -code in _INTERRUPT_EFFECTS)
     if signal.SIGTERM in group_signals or has_obeyed_interrupt:
         return Ending.REQUESTED
-    if code < 0 or (code != 0 and signal.SIGHUP in group_signals):
+    was_killed = code < 0 or code == 128 + signal.SIGKILL  # a shell exits with the latter if its program was killed
+    has_obeyed_hangup = signal.SIGHUP in group_signals and code != 0
+    if was_killed or has_obeyed_hangup:
         return Ending.CRASHED
     return Ending.FINISHED
 
