@@ -18,7 +18,7 @@ from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, shell_exit_code
 from redlock.cli.signals import Signals
 from redlock.cli.status import describe_holder
 from redlock.cli.supervisor import Exit, Supervisor
-from redlock.cli.terminal import Terminal
+from redlock.cli.terminal import Terminal, has_controlling_terminal
 from redlock.cli.watchdog import running_watchdog
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ def run(options: argparse.Namespace) -> int:
 
     manager = servers.create_manager(options)
     # Start the watchdog first, because forking is only safe while the process has a single thread.
-    with running_watchdog(options.kill_after) as watchdog, Signals() as signals:
+    with running_watchdog(options.kill_after) as watchdog, Signals(_reload_signals()) as signals:
         try:
             lease = signals.call_interruptibly(lambda: _acquire(out, manager, options, signals.wake))
         except CannotObtainLock as error:
@@ -78,6 +78,14 @@ def _find_usage_error(options: argparse.Namespace) -> str | None:
     if options.min_hold is not None and options.max_hold is not None and options.min_hold > options.max_hold:
         return f"--min-hold must be at most --max-hold ({options.max_hold:.15g}s), not {options.min_hold:.15g}s"
     return None
+
+
+def _reload_signals() -> list[int]:
+    """Return the signals that ask a program to reload or to reopen its logs. A standby must outlive them."""
+    is_nested = "REDLOCK_HOLDERS" in os.environ  # the enclosing `redlock run` may have a terminal
+    if is_nested or has_controlling_terminal():
+        return [signal.SIGUSR1, signal.SIGUSR2]  # SIGHUP means that the terminal was closed
+    return [signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP]
 
 
 def _acquire(out: Output, manager: Redlock, options: argparse.Namespace, on_lost: Callable[[], None]) -> Lease:

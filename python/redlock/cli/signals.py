@@ -12,7 +12,7 @@ from redlock._redlock import finish
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
     from types import FrameType
     from typing import TypeVar
 
@@ -33,9 +33,14 @@ _INFORMATIONAL = available_signals("SIGCHLD", "SIGWINCH")
 
 
 class Signals:
-    """Context manager that queues incoming signals for :meth:`wait`. Ignored signals stay ignored, except SIGCHLD."""
+    """Context manager that queues incoming signals for :meth:`wait`. Ignored signals stay ignored, except SIGCHLD.
 
-    def __init__(self) -> None:
+    Args:
+        reloads: signals that only concern a running program. They are ignored until :meth:`call_interruptibly` returns.
+    """
+
+    def __init__(self, reloads: Iterable[int]) -> None:
+        self._reloads = [number for number in reloads if signal.getsignal(number) != signal.SIG_IGN]
         self._reader, self._writer = os.pipe()
         os.set_blocking(self._reader, False)
         os.set_blocking(self._writer, False)
@@ -43,6 +48,8 @@ class Signals:
 
     def __enter__(self) -> Self:
         signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        for number in self._reloads:
+            signal.signal(number, signal.SIG_IGN)
         for number in (*TERMINATING, *_INFORMATIONAL):
             self._install_handler(number)
         return self
@@ -63,7 +70,7 @@ class Signals:
             _reap_orphans()
 
     def call_interruptibly(self, work: Callable[[], T]) -> T:
-        """Call ``work``, letting terminating signals interrupt the call.
+        """Call ``work``, letting terminating signals other than reloads interrupt the call.
 
         There is no child process yet, so SIGTSTP suspends this process as usual during the call. Orphans are reaped,
         which is the duty of a container's PID 1.
@@ -78,6 +85,8 @@ class Signals:
         finally:
             self._is_interruptible = False
             self._install_handler(signal.SIGTSTP)
+            for number in self._reloads:  # before the child starts, which would otherwise ignore them too
+                signal.signal(number, self._handle_signal)
 
     def wake(self) -> None:
         """Make :meth:`wait` return early. Safe to call from any thread."""

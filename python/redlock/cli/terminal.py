@@ -9,6 +9,15 @@ import sys
 _LISTENER = "import os, signal as s; os.read(0, 1); os._exit(130 if s.sigpending() & {s.SIGINT, s.SIGQUIT} else 0)"
 
 
+def has_controlling_terminal() -> bool:
+    """Return whether this process has a controlling terminal, even if its standard streams are redirected."""
+    try:
+        os.close(os.open(os.ctermid(), os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return True
+
+
 class Terminal:
     """The controlling terminal, which is handed to the child process unless other programs in the job need it.
 
