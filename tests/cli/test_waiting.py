@@ -76,6 +76,8 @@ def test_authentication_failure_exits_3_without_waiting(spawn, words, credential
     given = [f"redis://{credentials}127.0.0.1:{server.port}" for server in servers[:2]] + [servers[2].url]
     code, out, err = run_cli(*words, env={"REDLOCK_URLS": " ".join(given)})
     assert (code, out) == (3, "")
-    assert err.startswith("error: cannot use a majority of the Redis servers\n")
+    outage = "cannot use a majority of the Redis servers"
+    message = f"r: {outage}; the command was not run" if words[0] == "run" else outage
+    assert err.startswith(f"error: {message}\n")
     assert err.count("WRONGPASS" if credentials else "NOAUTH") == 2
     assert "still waiting" not in err

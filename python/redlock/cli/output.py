@@ -87,9 +87,13 @@ class Output:
 
     def outage(self, name: str, replies: Sequence[tuple[str, str]]) -> int:
         """Report that no majority of servers is usable, with each server's reply, and return the exit code."""
-        message = NO_MAJORITY if len(replies) > 1 else "cannot use the Redis server"
-        self.error("unavailable", message, replies, name=name)
+        self.error("unavailable", describe_outage(replies), replies, name=name)
         return OUTAGE
+
+
+def describe_outage(replies: Sequence[tuple[str, str]]) -> str:
+    """Return the message for an outage, given each server's reply."""
+    return NO_MAJORITY if len(replies) > 1 else "cannot use the Redis server"
 
 
 class CannotWriteError(Exception):

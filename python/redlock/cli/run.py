@@ -14,7 +14,7 @@ from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
 from redlock.cli.child import Child
-from redlock.cli.output import CONTENDED, OUTAGE, USAGE, Output, shell_exit_code
+from redlock.cli.output import CONTENDED, OUTAGE, USAGE, ErrorCode, Output, describe_outage, shell_exit_code
 from redlock.cli.signals import Signals
 from redlock.cli.status import describe_holder
 from redlock.cli.supervisor import Exit, Supervisor
@@ -183,9 +183,13 @@ def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namesp
         out.info(f"{printable(options.name)}: {conflict}")
         out.failure("contended", conflict, error.servers, name=options.name)
         return int(options.conflict_exit_code)
-    if not isinstance(error, FencingUnavailable):
-        return out.outage(options.name, error.servers)
-    out.error("fencing-unavailable", "fencing tokens are unavailable", error.servers, name=options.name)
+    code: ErrorCode
+    if isinstance(error, FencingUnavailable):
+        code, problem = "fencing-unavailable", "fencing tokens are unavailable"
+    else:
+        code, problem = "unavailable", describe_outage(error.servers)
+    message = f"{printable(options.name)}: {problem}; the command was not run"  # cron mails this without any context
+    out.error(code, message, error.servers, name=options.name)
     return OUTAGE
 
 
