@@ -224,6 +224,7 @@ def test_rule(masters, tmp_path, event, column, cell):
     [
         ("SIGTERM", "trap 'exit 5' TERM", "TERM drain 5"),
         ("SIGINT", "trap 'exit 1' INT", "INT drain 1"),
+        ("SIGINT", "trap 'wait; exit 0' INT", "INT wait 0"),
         ("SIGQUIT", "trap 'exit 1' QUIT", "QUIT drain 1"),
         ("Ctrl-C", "trap 'exit 137' INT", "INT drain 137"),
         ("Ctrl-\\", "trap 'exit 1' QUIT", "QUIT drain 1"),

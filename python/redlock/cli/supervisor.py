@@ -66,7 +66,7 @@ class Supervisor:
         self._name = printable(options.name)
         self._kill_after: float = options.kill_after
         self._max_hold_at: float = inf if options.max_hold is None else now() - lease._state.age + options.max_hold
-        # In an outage, SIGKILL then precedes the expiry.
+        # In an outage, SIGTERM is sent this long before the expiry. With a longer --kill-after, SIGKILL comes after it.
         self._notice: float = min(self._kill_after, lease._state.ttl / 4)
         self._phase = _Phase.RUNNING
         self._due_at: float | None = None  # when the phase takes its next step, if it has one
