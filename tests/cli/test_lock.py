@@ -56,7 +56,9 @@ def test_quiet_hides_conflicts_but_not_errors(masters):
     ):
         code, out, err = run_cli(*urls(servers), "--quiet", *words)
         assert (code, out) == (3, "")
-        assert err.startswith("error: cannot use a majority of the Redis servers\n  127.0.0.1:")
+        outage = "cannot use a majority of the Redis servers"
+        message = f"free: {outage}; the command was not run" if words[0] == "run" else outage
+        assert err.startswith(f"error: {message}\n  127.0.0.1:")
     code, out, err = run_cli("--quiet", "--redis", "http://h", "lock", "r", TTL)
     assert (code, out) == (2, "")
     assert err.startswith("error: ")
