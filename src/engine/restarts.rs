@@ -1,8 +1,11 @@
 //! Compares the [restarts](crate::master::restarts) of each master with the last reply that showed a lock there.
 
+use std::sync::Arc;
+
 use crate::engine::Masters;
 use crate::lease::Cause;
 use crate::lock_state::LockState;
+use crate::master::Master;
 
 impl Masters {
     /// Returns the number of restarts and failovers that this process has noticed on all masters.
@@ -31,6 +34,17 @@ impl Masters {
         let confirmed_at = lock_state.status().confirmed_at;
         let keys = &lock_state.resources;
         !self.iter().all(|master| keys.iter().all(|key| master.is_undisturbed_since(key, confirmed_at)))
+    }
+
+    /// Logs the grace periods that no `quorum` can avoid, for a lease call that finds its lock held. The failover may
+    /// have brought back a released lock, which nothing else would explain.
+    pub(super) fn log_grace_periods(&self, quorum: usize) {
+        let now = self.handle().now();
+        let is_affected = |master: &&Arc<Master>| master.restarts().is_in_grace_period(now);
+        let unaffected_voters = self.iter().filter(|master| !is_affected(master) && master.can_vote());
+        if unaffected_voters.count() < quorum {
+            self.iter().filter(is_affected).for_each(|master| master.restarts().log_grace_period(now));
+        }
     }
 
     /// Returns the cause of a loss on the `restarted` masters.

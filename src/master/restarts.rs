@@ -87,8 +87,8 @@ struct Incarnations {
     slot_outages: SlotOutages,
     /// The latest grace period. Not cleared when it ends.
     grace_period: Option<GracePeriod>,
-    /// When a call last had to wait for a grace period.
-    delayed_at: Option<Instant>,
+    /// When a call last had reason to log a grace period.
+    logged_at: Option<Instant>,
 }
 
 impl Incarnations {
@@ -277,13 +277,29 @@ impl Restarts {
             || slot_outages.withholds(key, *grace_period, now)
     }
 
-    /// Records that a call waits for a grace period, and logs that once for each period. Returns when the period
-    /// ends, or `None` if it is over or concerns only some slots.
+    /// Returns whether a grace period for all keys is in progress.
+    #[must_use]
+    pub fn is_in_grace_period(&self, now: Instant) -> bool {
+        lock(&self.incarnations).grace_period.is_some_and(|period| period.is_in_progress(now))
+    }
+
+    /// Records that a call waits for a grace period. Returns when the period ends, or `None` if it is over or concerns
+    /// only some slots.
     pub fn record_delayed_call(&self, now: Instant) -> Option<Instant> {
-        let Incarnations { grace_period, evidence, delayed_at, .. } = &mut *lock(&self.incarnations);
-        let period = grace_period.as_mut()?;
+        self.log_grace_period(now);
+        let mut incarnations = lock(&self.incarnations);
+        let period = incarnations.grace_period.as_mut()?;
         period.record_write(Write::Accepted, now); // the call's dry run may have been sent just before the period began
-        if delayed_at.replace(now).is_none_or(|previous| previous < period.began_at()) {
+        period.ends_at().filter(|&end| now < end)
+    }
+
+    /// Logs the latest grace period and its cause, unless that has been done.
+    pub fn log_grace_period(&self, now: Instant) {
+        let Incarnations { grace_period: Some(period), evidence, logged_at, .. } = &mut *lock(&self.incarnations)
+        else {
+            return;
+        };
+        if logged_at.replace(now).is_none_or(|previous| previous < period.began_at()) {
             let event = match evidence {
                 Evidence::NewIdentity => "restarted or failed over",
                 Evidence::Outage => "may have restarted or failed over",
@@ -291,7 +307,6 @@ impl Restarts {
             let effect = format!("new leases wait up to {GRACE_PERIOD:?}, so that holders can restore their locks");
             self.log.push(Level::Warning, format!("Redis at {} {event}; {effect}", self.log.name));
         }
-        period.ends_at().filter(|&end| now < end)
     }
 }
 

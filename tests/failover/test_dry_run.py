@@ -11,6 +11,7 @@ from redlock import LockContended, QuorumUnavailable, Redlock
 from support.locks import HANG_TIMEOUT, TTL, assert_refused, occupy, take, warm
 from support.restarts import GRACE_PERIOD, LONG_TTL, as_user, grace_periods, lock_once, stranger
 from support.servers import wait_until
+from support.topology import replicate
 
 # Each kind of lock, and another one that conflicts with it.
 CONFLICTS = {
@@ -43,6 +44,17 @@ def restarted(server, place=None, interface=None):
     return dlm
 
 
+@pytest.fixture
+def lagging_failover(spawn, make_proxy):
+    """An address, its master, and a promoted replica that would miss a release of the lock that both have."""
+    master, replica = spawn(), spawn()
+    replicate(master, replica)
+    occupy([master], ttl=LONG_TTL * 1000)
+    wait_until(lambda: replica.get("r"))
+    replica.admin.replicaof("NO", "ONE")
+    return make_proxy(master), master, replica
+
+
 # -- a holder ----------------------------------------------------------------------------------------------------------
 
 
@@ -57,10 +69,37 @@ def test_holder_refuses_single_attempt_without_wait(interface, spawn, caplog):
     for lock, _ in CONFLICTS.values():
         with pytest.raises(LockContended), lock(dlm, timeout=0):
             pass
-    assert grace_periods(caplog) == 0
+    assert grace_periods(caplog) == 1
     assert server.keys() == keys
     for holder, result in zip(holders, results, strict=True):
         (holder if result is True else result).release()
+
+
+@pytest.mark.timing
+def test_lock_is_refused_silently_but_lease_call_logs_the_failover(interface, lagging_failover, caplog):
+    address, _, replica = lagging_failover
+    dlm = interface.manager([address])
+    assert_refused(dlm, timeout=0)
+    address.repoint(replica)
+    assert dlm.lock("r", TTL) is False
+    assert grace_periods(caplog) == 0
+    for _ in range(2):
+        assert_refused(dlm, timeout=0)
+    assert grace_periods(caplog) == 1
+
+
+@pytest.mark.slow
+def test_queued_call_logs_the_failover(lagging_failover, caplog):
+    address, master, replica = lagging_failover
+    with ThreadPoolExecutor() as threads:
+        waiter = threads.submit(lock_once, Redlock([address.url]))
+        wait_until(master.waiters)
+        address.repoint(replica)
+        wait_until(replica.waiters)
+        wait_until(lambda: grace_periods(caplog), 3)
+        replica.admin.delete("r")
+        waiter.result()
+    assert grace_periods(caplog) == 1
 
 
 @pytest.mark.timing
