@@ -318,3 +318,24 @@ def test_closing_connection_to_another_shard_checks_no_lease(cluster):
         run(lock_elsewhere())
         time.sleep(0.5)
         assert not any("eval" in name for name in cluster.nodes[1].admin.info("commandstats"))
+
+
+@pytest.mark.slow
+def test_outage_of_one_shard_is_logged_in_a_few_lines(make_cluster, caplog):
+    caplog.set_level("INFO", "redlock")
+    cluster = make_cluster(2, node_timeout=60_000)
+    up, down = map(cluster.key_at, cluster.nodes)
+    dlm = Redlock([cluster.url])
+    lock_once(dlm, down)
+    cluster.nodes[1].kill()
+    for _ in range(20):
+        with pytest.raises(QuorumUnavailable):
+            take(dlm, down, timeout=0.02)
+        lock_once(dlm, up)
+    assert "cannot grant locks" in caplog.text
+    assert "recovered" not in caplog.text
+    assert len(caplog.messages) <= 4, caplog.messages
+    cluster.nodes[1].start()
+    cluster.wait_until_up()
+    lock_once(dlm, down)
+    assert caplog.text.count("recovered") == 1
