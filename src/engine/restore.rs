@@ -1,13 +1,13 @@
 //! Keeps other clients out after a restart or a failover has lost the lock of a renewed lease.
 //!
-//! 1. **Notice.** A [lookout](super::lookout) keeps one connection to each master open, whose handshake reveals a
+//! 1. **Notice.** The [lookout](super::data_loss) keeps one connection to each master open, whose handshake reveals a
 //!    [new incarnation](crate::master::restarts). The leases are then renewed immediately. Where no identity would
 //!    reveal one, they are also renewed after the last connection to a server has closed.
 //! 2. **Restore.** If no quorum has the lock, the lease is reported lost, because another client may have come and gone.
 //!    If only restarted masters lack the lock, they are backfilled with the same value. The renewal task then keeps the
 //!    lock while a `with` block is open, but for only one TTL once the
 //!    [holder was told](crate::lease::Lease::record_holder_told). The lease's release removes the lock as usual.
-//! 3. **Pause.** In the meantime, other calls wait for the [grace period](crate::timing::GRACE_PERIOD) to end.
+//! 3. **Wait.** In the meantime, other calls wait for the [grace period](crate::timing::GRACE_PERIOD) to end.
 //!
 //! Source: the grace period of an NFS server, in section 9.6.2 of RFC 7530.
 

@@ -38,7 +38,7 @@ enum Support {
 impl Flushes {
     /// Collects the announcements that `connection` receives from now on.
     pub(super) fn add(&self, connection: &Connection) {
-        connection.flag_announcements(&self.is_announced);
+        connection.flag_broadcasts(&self.is_announced);
     }
 
     /// Dates a new announcement. Called after each reply too, so that an old one does not seem to follow that reply.
@@ -113,13 +113,13 @@ impl FlushCount {
     /// Counts the flushes that `connection` has announced so far.
     #[must_use]
     pub fn of(connection: &Connection) -> Self {
-        Self { connection: connection.clone(), count: connection.announcements() }
+        Self { connection: connection.clone(), count: connection.broadcasts() }
     }
 
     /// Returns whether the connection has announced another flush since.
     #[must_use]
     pub fn is_outdated(&self) -> bool {
-        self.connection.announcements() > self.count
+        self.connection.broadcasts() > self.count
     }
 
     /// Counts the flushes of the same connection again.

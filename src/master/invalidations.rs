@@ -20,10 +20,10 @@ use crate::wire::script::with_bulk_strings;
 #[derive(Debug, Default)]
 pub struct Invalidations {
     keys: Mutex<BTreeMap<Vec<u8>, Vec<oneshot::Sender<()>>>>,
-    /// The number of announcements received: a sentinel's messages about failovers, or a server's about flushes.
-    pub(super) announcements: AtomicUsize,
-    /// A flag that each announcement sets.
-    pub(super) announcement_flag: OnceLock<Arc<AtomicBool>>,
+    /// The number of pushes that concern no key: a sentinel's failover messages, or a server's announcements of flushes.
+    pub(super) broadcasts: AtomicUsize,
+    /// A flag that each broadcast sets.
+    pub(super) broadcast_flag: OnceLock<Arc<AtomicBool>>,
 }
 
 /// A pending notification that a key has changed since the last read. Dropping this value cancels the watch.
@@ -56,17 +56,17 @@ impl Invalidations {
             }
             // Some database was flushed.
             (PushKind::Invalidate, _) => {
-                self.record_announcement();
+                self.record_broadcast();
                 self.invalidate_all();
             }
-            (PushKind::Message, _) => self.record_announcement(),
+            (PushKind::Message, _) => self.record_broadcast(),
             _ => {}
         }
     }
 
-    fn record_announcement(&self) {
-        self.announcements.fetch_add(1, Ordering::Relaxed);
-        self.announcement_flag.get().inspect(|flag| flag.store(true, Ordering::Relaxed));
+    fn record_broadcast(&self) {
+        self.broadcasts.fetch_add(1, Ordering::Relaxed);
+        self.broadcast_flag.get().inspect(|flag| flag.store(true, Ordering::Relaxed));
     }
 
     fn invalidate(&self, key: &Value) {

@@ -58,7 +58,7 @@ impl SharedMasters {
                 quarantines: Quarantines::new(log.clone(), Arc::clone(&pool.guards)),
                 has_authenticated: AtomicBool::new(false),
                 sentinel_epoch: SentinelEpoch::default(),
-                is_failover_announced: Arc::default(),
+                has_failover_message: Arc::default(),
                 sentinel_to_poll: Mutex::default(),
                 subscriptions: ConnectionSet::new(Arc::new(Semaphore::new(0))), // never reserved
                 topology: Mutex::default(),
@@ -88,9 +88,9 @@ pub struct SharedMaster {
     /// Set by the first handshake that gets past authentication. Never cleared.
     has_authenticated: AtomicBool,
     pub(super) sentinel_epoch: SentinelEpoch,
-    /// Set when any session reads an announcement from a sentinel.
-    pub(super) is_failover_announced: Arc<AtomicBool>,
-    /// The sentinel that a session last relied on. `None` if that session could subscribe to its announcements.
+    /// Set when any session reads a sentinel's failover message.
+    pub(super) has_failover_message: Arc<AtomicBool>,
+    /// The sentinel that a session last relied on. `None` if that session could subscribe to its messages.
     pub(super) sentinel_to_poll: Mutex<Option<Address>>,
     /// The connections of all sessions to the sentinels.
     pub(super) subscriptions: ConnectionSet,

@@ -10,7 +10,7 @@ use crate::timing::FLUSH_WAIT;
 
 /// What one ticket knows about flushes.
 #[derive(Debug)]
-pub(super) struct FlushGuard {
+pub(super) struct FlushWait {
     /// The announcements that the last refresh covers, on each master that has the ticket.
     covered: Vec<Option<FlushCount>>,
     /// Set when a flush has deleted the ticket. Further flushes change nothing until [`Self::end_wait`].
@@ -27,7 +27,7 @@ pub(super) enum Clearance {
     At(Instant),
 }
 
-impl FlushGuard {
+impl FlushWait {
     pub(super) fn new(masters: usize) -> Self {
         Self { covered: vec![None; masters], wait_ends_at: None }
     }
