@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import io
 import json
 import re
@@ -13,8 +14,8 @@ from redlock import Redlock
 from redlock.cli import checks, main
 from redlock.cli.facts import Facts
 from support.locks import HANG_TIMEOUT, assert_refused, manager, take
-from support.servers import Server, ServerKind, wait_until
-from support.topology import GOSSIP, Cluster, SentinelGroup, replicate
+from support.servers import RESP2, Server, ServerKind, wait_until
+from support.topology import GOSSIP, SERVICE, Cluster, Sentinel, SentinelGroup, replicate
 
 QUIET = ("same-machine", "persistence", "latency")  # checks that can fail for any server on this machine
 
@@ -483,6 +484,66 @@ def test_failover_remedy_keeps_data_and_lock(spawn, remedy):
     assert "quarantined" in str(assert_refused(Redlock([replica.url], restart_guard=DAY), "another", timeout=0))
     assert re.search(r"restart_guard .*longest TTL.* of any program", advice)
     assert re.search(r"min_replicas=1.*locks can be lost", advice)
+
+
+# -- the sentinel user -------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def sentinels(kind, spawn):
+    """Two sentinels of one master. Their user `app` has every permission."""
+    master = spawn()
+    with contextlib.ExitStack() as stack:
+        started = []
+        for _ in range(2):
+            started.append(Sentinel(kind, master, None, config="user app on >pw allchannels +@all\n"))
+            stack.callback(started[-1].stop)
+        yield started
+
+
+def sentinel_url(sentinels):
+    hosts = ",".join(f"{each.host}:{each.port}" for each in sentinels)
+    return f"redis+sentinel://{hosts}/{SERVICE}?sentinel_username=app&sentinel_password=pw"
+
+
+@pytest.mark.all_server_kinds
+def test_sentinel_acl_remedy_lets_clients_subscribe(sentinels, run_json):
+    """Clients can use any sentinel, so the doctor must not stop at the first."""
+    _, last = sentinels
+    url = sentinel_url(sentinels)
+
+    def acl_finding():
+        _, report = run_json("doctor", "--samples=1", url)
+        (finding,) = (each for each in report["findings"] if each["check"] == "acl")
+        return finding
+
+    for rules, missing in [
+        ("resetchannels", "&+switch-master &+promoted-slave"),
+        ("resetchannels &+switch-master", "&+promoted-slave"),
+        ("allchannels -subscribe", "+subscribe"),  # the sentinel would reject a channel's rule after `allchannels`
+    ]:
+        last.admin.execute_command("ACL SETUSER", "app", *rules.split())
+        finding = acl_finding()
+        assert (finding["level"], finding["server"]) == ("warning", f"{last.host}:{last.port}")
+        assert finding["message"] == f"does not grant the sentinel user {missing}"
+
+        last.admin.execute_command("ACL SETUSER", "app", *missing.split())
+        assert acl_finding()["level"] == "ok"
+
+    with Redlock([sentinel_url([last])]) as dlm, dlm.mutex("r", timeout=HANG_TIMEOUT):
+        wait_until(lambda: any(each["sub"] == "2" for each in last.admin.client_list()))
+
+
+@pytest.mark.skipif(not RESP2, reason="redis-py 4 has no protocol option")
+def test_resp2_needs_no_sentinel_channels(sentinels, doctor):
+    sentinels[0].admin.execute_command("ACL SETUSER", "app", "resetchannels")
+    assert doctor(f"{sentinel_url(sentinels)}&protocol=2", ignore=(*QUIET, "tls")) == (0, [])
+
+
+@pytest.mark.parametrize("fault", ["kill", pytest.param("freeze", marks=pytest.mark.slow)])
+def test_failed_sentinel_is_no_missing_permission(sentinels, doctor, fault):
+    getattr(sentinels[1], fault)()
+    assert doctor(sentinel_url(sentinels), ignore=(*QUIET, "tls")) == (0, [])
 
 
 # -- problems that no server on this machine has: the checks get synthetic facts ---------------------------------------

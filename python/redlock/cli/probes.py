@@ -28,7 +28,8 @@ def create_probes(given: list[str], timeout: float) -> list[Any]:
         ValueError: a URL is invalid.
     """
     clients: list[Any] = list(create_clients(validate_urls(given), create_client))
-    for each in clients:
+    sentinels = [sentinel for client in clients for sentinel in sentinels_of(client)]
+    for each in (*clients, *sentinels):
         settings = each.connection_pool.connection_kwargs
         for name in ("socket_timeout", "socket_connect_timeout"):
             settings[name] = min(settings.get(name) or timeout, timeout)
@@ -36,6 +37,12 @@ def create_probes(given: list[str], timeout: float) -> list[Any]:
             del settings["socket_connect_timeout"]
         settings.update(_quiet_settings())
     return clients
+
+
+def sentinels_of(client: Any) -> list[Any]:
+    """Return a client for each sentinel that ``client`` uses to find its master, if any."""
+    manager = getattr(client.connection_pool, "sentinel_manager", None)
+    return list(manager.sentinels) if manager else []
 
 
 def _quiet_settings() -> dict[str, Any]:
