@@ -7,12 +7,15 @@ import contextlib
 import io
 import json
 import re
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import redis
 
 from redlock import Redlock
 from redlock.cli import checks, main
 from redlock.cli.facts import Facts
+from redlock.cli.flushes import find_flushes_beside_data
 from support.locks import HANG_TIMEOUT, assert_refused, manager, take
 from support.servers import RESP2, Server, ServerKind, wait_until
 from support.topology import GOSSIP, SERVICE, Cluster, Sentinel, SentinelGroup, replicate
@@ -484,6 +487,111 @@ def test_failover_remedy_keeps_data_and_lock(spawn, remedy):
     assert "quarantined" in str(assert_refused(Redlock([replica.url], restart_guard=DAY), "another", timeout=0))
     assert re.search(r"restart_guard .*longest TTL.* of any program", advice)
     assert re.search(r"min_replicas=1.*locks can be lost", advice)
+
+
+# -- flushes -----------------------------------------------------------------------------------------------------------
+
+
+def fill_cache(server):
+    """Like locks, a cache's keys are strings with a TTL."""
+    server.admin.set(":1:page", "cached", ex=DAY)
+
+
+@pytest.mark.all_server_kinds
+def test_flush_warning_needs_flush_and_other_data(spawn, doctor):
+    server = spawn()
+    fill_cache(server)
+    with pytest.raises(redis.ResponseError):
+        server.admin.execute_command("FLUSHDB", "misspelled")
+    assert doctor(server.url) == (0, [])
+
+    server.admin.flushdb()
+    assert doctor(server.url) == (0, [])
+
+    fill_cache(server)
+    for url in (server.url, f"{server.url}?decode_responses=true"):
+        assert doctor(url, "--read-only", ignore=(*QUIET, "acl")) == (1, [("flush", "warning", name(server))])
+    assert doctor(f"{server.url}/1") == (0, [])
+
+
+@pytest.mark.all_server_kinds
+def test_flush_check_knows_every_key_of_a_lock(spawn, doctor):
+    master, server = spawn(), spawn()
+    replicate(master, server)
+    server.admin.replicaof("NO", "ONE")
+    server.admin.flushall()
+    dlm = manager([server])
+    with Redlock([server.url], restart_guard=DAY) as guarded:
+        assert_refused(guarded, timeout=0)
+    assert dlm.lock("plain", DAY * 1000)
+    with dlm.mutex("job", min_hold=DAY, owner="worker", fencing=True):
+        pass
+
+    def write():
+        with dlm.rwlock("catalog").write:
+            pass
+
+    def has_every_kind():
+        keys = b" ".join(server.keys())
+        kinds = (b"redlock::failover", b"::rlfence", b"::rlpermit", b"::rlreaders", b"::rlgate", b"::rlqueue{catalog}:")
+        return all(kind in keys for kind in kinds)
+
+    permits = dlm.semaphore("exports", 2)
+    with ThreadPoolExecutor(1) as pool, permits, permits, dlm.rwlock("catalog").read:
+        writer = pool.submit(write)
+        wait_until(has_every_kind)
+        assert doctor(server.url) == (0, [])
+    writer.result()
+
+
+@pytest.mark.parametrize("denied", ["-info", "-randomkey", "-pttl", "resetkeys ~lock:*"])
+def test_flush_check_is_silent_without_permission(spawn, run_json, denied):
+    server = spawn("--user", "app", "on", ">pw", "~*", "+@all", *denied.split())
+    server.admin.flushdb()
+    assert manager([server]).lock("r", DAY * 1000)
+    _, report = run_json("doctor", "--samples=1", "--name=lock:doctor", f"redis://app:pw@127.0.0.1:{server.port}")
+    assert [each for each in report["findings"] if each["check"] == "flush"] == []
+
+
+@pytest.mark.slow
+@pytest.mark.all_server_kinds
+def test_flush_check_does_not_hang_paused_server(spawn):
+    """While writes are paused, Redis 6.2 can't delete an expired key, and a bare RANDOMKEY never finds another."""
+    server = spawn()
+    server.admin.pipeline().flushdb().set("r", 1, px=20).client_pause(500, all=False).execute()
+    wait_until(lambda: not server.admin.exists("r"))
+    assert find_flushes_beside_data(server.admin, manager([server])) == []
+
+
+def test_flush_remedy_keeps_data_and_lock(spawn, remedy, doctor):
+    server = spawn()
+    server.admin.flushdb()
+    fill_cache(server)
+    lease = store_data_and_lock(server)
+    assert re.search(r"another database.*\n.*Change the list of servers", remedy(server, "flush"))
+
+    old, new = f"{server.url}/0", f"{server.url}/1"
+    with Redlock([old, new]) as both, Redlock([new]) as moved:
+        assert_refused(both, timeout=0)
+        assert_data_and_lock_survive(server, lease)
+        lease.release()
+        with both.mutex("r", timeout=HANG_TIMEOUT):
+            assert_refused(manager([server]), timeout=0)
+            assert_refused(moved, timeout=0)
+        with moved.mutex("r", timeout=HANG_TIMEOUT) as lease:
+            assert_refused(both, timeout=0)
+            server.admin.flushdb()
+            fill_cache(server)
+            assert lease.owned()
+            assert doctor(new) == (0, [])
+
+
+@pytest.mark.parametrize("command, is_cluster", [("FLUSHALL", False), ("FLUSHDB", True)])
+def test_flush_remedy_is_separate_server_if_another_database_does_not_help(command, is_cluster):
+    server = Facts("a", info={"cluster_enabled": is_cluster}, flushes_beside_data=[command])
+    (finding,) = run_check("flush", server)
+    assert "separate server" in finding.remedy
+    assert "another database" not in finding.remedy
 
 
 # -- the sentinel user -------------------------------------------------------------------------------------------------

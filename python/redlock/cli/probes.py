@@ -35,7 +35,7 @@ def create_probes(given: list[str], timeout: float) -> list[Any]:
             settings[name] = min(settings.get(name) or timeout, timeout)
         if "path" in settings:  # a Unix socket connects or fails immediately, and redis-py 4.5 rejects this timeout
             del settings["socket_connect_timeout"]
-        settings.update(_quiet_settings())
+        settings.update(_quiet_settings(), decode_responses=False)  # keys can be binary
     return clients
 
 
