@@ -5,13 +5,15 @@ from __future__ import annotations
 import contextlib
 import re
 import runpy
-import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from support.locks import manager
+from support.servers import wait_until
 from support.tools import require_modules
 
 with contextlib.suppress(ModuleNotFoundError):  # reported by the fixtures
@@ -73,14 +75,13 @@ def postgres():
 def connect(postgres):
     (table,) = blocks("sql")
     with postgres.connect() as connection:
-        connection.execute("DROP TABLE IF EXISTS documents")
+        connection.execute("DROP TABLE IF EXISTS accounts")
         connection.execute(table)
-        connection.execute("INSERT INTO documents VALUES ('report', '')")
+        connection.execute("INSERT INTO accounts VALUES (7, 100)")
     connections = []
 
     def made():
         connections.append(postgres.connect())
-        connections[-1].autocommit = True
         return connections[-1]
 
     yield made
@@ -88,54 +89,86 @@ def connect(postgres):
         connection.close()
 
 
-def body(connection):
-    return connection.execute("SELECT body FROM documents").fetchone()[0]
+@pytest.fixture
+def server(masters, monkeypatch):
+    """The Redis server of the recipe's lock manager."""
+    (server,) = masters(1)
+    monkeypatch.setitem(RECIPES, "dlm", manager([server]))
+    return server
 
 
-def test_postgres_rejects_stale_write(connect):
+def balance(connection):
+    return connection.execute("SELECT balance FROM accounts").fetchone()[0]
+
+
+def deposit(connection, amount):
+    RECIPES["deposit"](connection, 7, amount)
+
+
+def pausing(connection, statement, during_pause):
+    """Wrap a connection, so that its user calls ``during_pause`` just before the recipe's ``statement``."""
+
+    def execute(query, parameters):
+        if query == RECIPES[statement]:
+            during_pause()
+        return connection.execute(query, parameters)
+
+    return SimpleNamespace(execute=execute, commit=connection.commit, transaction=connection.transaction)
+
+
+@pytest.mark.parametrize("autocommit", [False, True])
+def test_deposit_is_committed(server, connect, autocommit):
     connection = connect()
-    check(lambda text, token: RECIPES["write_to_postgres"](connection, "report", text, token), lambda: body(connection))
+    connection.autocommit = autocommit
+    assert balance(connection) == 100  # without autocommit, this opens a transaction
+    deposit(connection, 5)
+    assert balance(connect()) == 105
+    with pytest.raises(LookupError, match="does not exist"):
+        RECIPES["deposit"](connection, 8, 5)
 
 
-def test_postgres_read_shuts_out_earlier_holder(connect):
-    earlier, later = connect(), connect()
-    RECIPES["write_to_postgres"](earlier, "report", "first", EARLIER)
-    assert RECIPES["read_from_postgres"](later, "report", LATER) == "first"
-    with pytest.raises(LookupError):
-        RECIPES["write_to_postgres"](earlier, "report", "lost update", EARLIER)
-    with pytest.raises(LookupError):
-        RECIPES["read_from_postgres"](earlier, "report", EARLIER)
-    RECIPES["write_to_postgres"](later, "report", "second", LATER)
-    assert body(later) == "second"
+@pytest.mark.parametrize("statement", ["READ", "WRITE"])
+def test_overtaken_deposit_changes_nothing_and_can_be_retried(server, connect, statement):
+    def overtake():
+        server.admin.flushdb()
+        deposit(connect(), 20)
+
+    with pytest.raises(LookupError, match="later holder"):
+        deposit(pausing(connect(), statement, overtake), 5)
+    assert balance(connect()) == 120
+    deposit(connect(), 5)
+    assert balance(connect()) == 125
 
 
-def test_postgres_commits_write_after_select(postgres, connect):
-    """On psycopg's default connection, a SELECT opens a transaction, in which `transaction()` is only a savepoint."""
-    next_holder = connect()
-    with postgres.connect() as connection:
-        RECIPES["write_to_postgres"](connection, "report", body(connection) + "appended", EARLIER)
-        for statement in re.findall(r"follow it with `(.*?)`", DOCUMENT):
-            exec(statement, {"connection": connection})
-        assert body(next_holder) == "appended"
+def test_deposit_is_rejected_once_later_holder_has_read(server, connect):
+    """The later holder's write, which is still to come, would overwrite the deposit."""
+
+    def read_as_later_holder():
+        server.admin.flushdb()
+        with RECIPES["dlm"].mutex("account:7", fencing=True) as lease, connect() as later:
+            later.execute(RECIPES["READ"], (lease.token, 7, lease.token))
+
+    with pytest.raises(LookupError, match="later holder"):
+        deposit(pausing(connect(), "WRITE", read_as_later_holder), 5)
+    assert balance(connect()) == 100
+
+
+def test_deposit_succeeds_if_only_the_lock_was_lost(server, connect):
+    deposit(pausing(connect(), "WRITE", server.admin.flushdb), 5)
+    assert RECIPES["dlm"].stats().lost == 1
+    assert balance(connect()) == 105
 
 
 def test_postgres_rejects_concurrent_stale_write(connect):
     """The earlier holder's write waits for the later holder's transaction, and then sees the higher token."""
-    later, rejected = connect(), threading.Event()
-
-    def write_stale():
-        with pytest.raises(LookupError):
-            RECIPES["write_to_postgres"](connect(), "report", "stale", EARLIER)
-        rejected.set()
-
-    thread = threading.Thread(target=write_stale)
-    with later.transaction():
-        RECIPES["write_to_postgres"](later, "report", "taken over", LATER)
-        thread.start()
-        assert not rejected.wait(0.2)
-    thread.join()
-    assert rejected.is_set()
-    assert body(later) == "taken over"
+    earlier, later, observer = connect(), connect(), connect()
+    later.execute(RECIPES["WRITE"], (120, LATER, 7, LATER))
+    with ThreadPoolExecutor(1) as pool:
+        stale = pool.submit(earlier.execute, RECIPES["WRITE"], (105, EARLIER, 7, EARLIER))
+        wait_until(lambda: observer.execute("SELECT 1 FROM pg_locks WHERE NOT granted").fetchone())
+        later.commit()
+    assert stale.result().rowcount == 0
+    assert balance(observer) == 120
 
 
 # -- S3 ----------------------------------------------------------------------------------------------------------------
