@@ -1,4 +1,4 @@
-"""Check what docs/from-redis-py.md, docs/primitives.md and docs/testing.md say beyond their examples."""
+"""Check what the documentation's pages say beyond their examples."""
 
 from __future__ import annotations
 
@@ -127,6 +127,9 @@ def test_restored_lock_is_held_for_other_callers(server, dlm, role):
         wait_until(lambda: dlm.locked("r"))
         assert not threads.submit(rival.acquire, blocking=False).result()
     assert not dlm.locked("r")
+
+
+# -- internals/failover-details.md ---------------------------------------------------------------------------------------
 
 
 def test_holder_can_acquire_its_restored_lock_again(server, dlm):
