@@ -129,7 +129,7 @@ def test_restored_lock_is_held_for_other_callers(server, dlm, role):
     assert not dlm.locked("r")
 
 
-# -- internals/failover-details.md ---------------------------------------------------------------------------------------
+# -- internals/failover-details.md -------------------------------------------------------------------------------------
 
 
 def test_holder_can_acquire_its_restored_lock_again(server, dlm):
