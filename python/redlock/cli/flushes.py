@@ -36,8 +36,7 @@ def find_flushes_beside_data(client: Any, manager: Redlock) -> list[str] | None:
     found = route.run(operations.inspect(route, names))
     if found.reason:
         return None
-    has_other_data = any(entry.type != "reader" and not is_lock(entry) for entry in list_entries(found))
-    return commands if has_other_data else []
+    return [] if all(is_lock(entry) for entry in list_entries(found)) else commands
 
 
 def _has_run(statistics: dict[str, Any], command: str) -> bool:
