@@ -643,9 +643,10 @@ def test_sentinel_acl_remedy_lets_clients_subscribe(sentinels, run_json):
 
 
 @pytest.mark.skipif(not RESP2, reason="redis-py 4 has no protocol option")
-def test_resp2_needs_no_sentinel_channels(sentinels, doctor):
+def test_sentinel_channels_are_needed_whatever_the_masters_protocol(sentinels, doctor):
     sentinels[0].admin.execute_command("ACL SETUSER", "app", "resetchannels")
-    assert doctor(f"{sentinel_url(sentinels)}&protocol=2", ignore=(*QUIET, "tls")) == (0, [])
+    code, findings = doctor(f"{sentinel_url(sentinels)}&protocol=2", ignore=(*QUIET, "tls"))
+    assert (code, len(findings)) == (1, 1)
 
 
 @pytest.mark.parametrize("fault", ["kill", pytest.param("freeze", marks=pytest.mark.slow)])
