@@ -1,4 +1,5 @@
-//! Compares the [restarts](crate::master::restarts) of each master with the last reply that showed a lock there.
+//! Compares the [restarts](crate::master::restarts) of each master with the last reply that showed a lock there,
+//! and logs those that hold up a call.
 
 use std::sync::Arc;
 

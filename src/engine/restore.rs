@@ -6,7 +6,8 @@
 //! 2. **Restore.** If no quorum has the lock, the lease is reported lost, because another client may have come and gone.
 //!    If only restarted masters lack the lock, they are backfilled with the same value. The renewal task then keeps the
 //!    lock while a `with` block is open, but for only one TTL once the
-//!    [holder was told](crate::lease::Lease::record_holder_told). The lease's release removes the lock as usual.
+//!    [holder was told](crate::lease::Lease::record_holder_told), unless an earlier extension lasts longer. The
+//!    lease's release removes the lock as usual.
 //! 3. **Wait.** In the meantime, other calls wait for the [grace period](crate::timing::GRACE_PERIOD) to end.
 //!
 //! Source: the grace period of an NFS server, in section 9.6.2 of RFC 7530.

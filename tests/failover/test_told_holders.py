@@ -230,4 +230,5 @@ def test_log_says_how_long_key_is_kept(spawn, caplog):
     assert first.endswith("kept until release() or the lease's deadline")
     assert second.endswith(
         f"kept until the block exits, but only for {LONG_TTL} s once the holder has noticed the loss"
+        ", unless it was extended earlier"
     )
