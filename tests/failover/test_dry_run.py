@@ -65,10 +65,11 @@ def test_holder_refuses_single_attempt_without_wait(interface, spawn, caplog):
     other = stranger(server)
     holders = [conflict(other, ttl=LONG_TTL) for _, conflict in CONFLICTS.values()]
     results = [holder.acquire() for holder in holders]
-    keys = server.keys()
+    keys, sets = server.keys(), server.info("cmdstat_set")["calls"]
     for lock, _ in CONFLICTS.values():
         with pytest.raises(LockContended), lock(dlm, timeout=0):
             pass
+    assert server.info("cmdstat_set")["calls"] - sets <= len(CONFLICTS) + 1, "a call that waits repeats its dry run"
     assert grace_periods(caplog) == 1
     assert server.keys() == keys
     for holder, result in zip(holders, results, strict=True):

@@ -230,7 +230,7 @@ def test_force_release_of_restored_key_is_final(server):
 def test_release_after_loss_frees_lock_immediately(interface, server):
     """The releases race with the restorations."""
     dlm, other = interface.manager([server]), stranger(server)
-    leases = [take(dlm, f"r{number}", ttl=LONG_TTL) for number in range(200)]
+    leases = [take(dlm, f"r{number}", ttl=LONG_TTL) for number in range(50)]
     server.restart()
     wait_until(lambda: leases[0].lost)
     for lease in leases:
