@@ -228,7 +228,7 @@ def test_rule(masters, tmp_path, event, column, cell):
         ("SIGQUIT", "trap 'exit 1' QUIT", "QUIT drain 1"),
         ("Ctrl-C", "trap 'exit 137' INT", "INT drain 137"),
         ("Ctrl-\\", "trap 'exit 1' QUIT", "QUIT drain 1"),
-        ("Ctrl-C", "exec > >(:); wait $!; trap 'echo into a closed pipe' INT", "INT drain -13"),
+        ("Ctrl-C", "exec > >(:); wait $!; trap 'echo into a closed pipe' INT", "INT+TERM drain -13"),
         ("Ctrl-C", "trap 'kill -HUP $$' INT", "INT+TERM terminate -1"),  # after a hangup, nobody could escalate
         ("SIGQUIT", "trap 'kill -KILL $$' QUIT", "QUIT+TERM terminate -9"),
         ("SIGHUP", "trap 'exit 1' HUP", "HUP+TERM terminate 1"),

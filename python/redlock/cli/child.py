@@ -18,8 +18,8 @@ from redlock.cli.terminal import InterruptListener, Terminal
 # Signals that Python or `Terminal` ignores. Their default handling is restored in the child.
 _RESTORED = available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
 _INTERRUPTS = available_signals("SIGINT", "SIGQUIT")
-# Signals that a script can die of while it obeys an interrupt: its trap may run `kill 0`, or print into a closed pipe.
-_INTERRUPT_EFFECTS = (*_INTERRUPTS, *available_signals("SIGTERM", "SIGPIPE"))
+# Signals that a script can die of while it obeys an interrupt: its trap may run `kill 0`.
+_INTERRUPT_EFFECTS = (*_INTERRUPTS, signal.SIGTERM)
 _BACKGROUND_IO_STOPS = available_signals("SIGTTIN", "SIGTTOU")  # stop a background process that uses the terminal
 _JOB_CONTROL_STOPS = (*available_signals("SIGTSTP"), *_BACKGROUND_IO_STOPS)
 
@@ -33,6 +33,8 @@ class Ending(enum.Enum):
     """By its own choice. Any other processes were meant to outlive the child."""
     REQUESTED = enum.auto()
     """After someone asked the whole group to exit. That person or supervisor can escalate."""
+    CUT_SHORT = enum.auto()
+    """Of SIGPIPE after an interrupt. Its trap may not have told the background processes, which ignore interrupts."""
     CRASHED = enum.auto()
     """Through any other signal, or with exit code 137. Nothing has told the other processes, or will."""
 
@@ -161,9 +163,12 @@ class Child:
 
 def _classify_exit(code: int, group_signals: set[int]) -> Ending:
     """Return how a child exited. If it succeeds or dies of an unrelated signal, it has survived any interrupt."""
-    has_obeyed_interrupt = group_signals.intersection(_INTERRUPTS) and (code > 0 or -code in _INTERRUPT_EFFECTS)
+    was_interrupted = not group_signals.isdisjoint(_INTERRUPTS)
+    has_obeyed_interrupt = was_interrupted and (code > 0 or -code in _INTERRUPT_EFFECTS)
     if signal.SIGTERM in group_signals or has_obeyed_interrupt:
         return Ending.REQUESTED
+    if was_interrupted and code == -signal.SIGPIPE:
+        return Ending.CUT_SHORT
     was_killed = code < 0 or code == 128 + signal.SIGKILL  # a shell exits with the latter if its program was killed
     has_obeyed_hangup = signal.SIGHUP in group_signals and code != 0
     if was_killed or has_obeyed_hangup:

@@ -125,6 +125,9 @@ class Supervisor:
         """Take the steps that follow from the child's exit, or from the time."""
         if self._phase is _Phase.RUNNING and self._child.ending is Ending.REQUESTED:
             self._drain()
+        if self._phase is _Phase.RUNNING and self._child.ending is Ending.CUT_SHORT:
+            terminate(self._child.group, inf)
+            self._drain()
         if self._phase is _Phase.RUNNING and self._child.ending is Ending.CRASHED:
             self._out.info(f"{self._name}: a signal ended the command; terminating its other processes")
             self._terminate(None, since=now())
