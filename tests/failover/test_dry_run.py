@@ -9,7 +9,7 @@ import pytest
 
 from redlock import LockContended, QuorumUnavailable, Redlock
 from support.locks import HANG_TIMEOUT, TTL, assert_refused, occupy, take, warm
-from support.restarts import GRACE_PERIOD, LONG_TTL, as_user, grace_periods, lock_once, stranger
+from support.restarts import GRACE_PERIOD, LONG_TTL, WITHOUT_LATENCY, as_user, grace_periods, lock_once, stranger
 from support.servers import wait_until
 from support.topology import replicate
 
@@ -159,6 +159,7 @@ def test_dry_run_leaves_no_key(spawn, caplog, permissions):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("timeout", [0.5, 1])
+@WITHOUT_LATENCY
 def test_grace_period_does_not_use_up_timeouts(spawn, timeout):
     dlm = restarted(spawn())
     job = dlm.mutex("r", timeout=timeout)(lambda: time.sleep(0.01))

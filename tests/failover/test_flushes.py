@@ -8,6 +8,7 @@ import importlib.util
 import itertools
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -18,7 +19,16 @@ from support import programs
 from support.command import command, urls
 from support.locks import HANG_TIMEOUT, flush, held, occupy, take, warm
 from support.loops import run
-from support.restarts import IDLE_SPELL, LONG_TTL, as_user, flushing, grace_periods, lock_once, stranger
+from support.restarts import (
+    IDLE_SPELL,
+    LONG_TTL,
+    WITHOUT_LATENCY,
+    as_user,
+    flushing,
+    grace_periods,
+    lock_once,
+    stranger,
+)
 from support.scripted import OK, Action
 from support.servers import wait_until
 from support.topology import SERVICE
@@ -236,12 +246,6 @@ def test_queued_waiter_is_held_back(interface, server, lock):
 @pytest.mark.timing
 def test_flush_that_blocks_the_server_holds_back_every_waiter(interface, server):
     """The tickets are refreshed at different times, so that some are a second old when the server responds again."""
-    slow_flush = """
-        local function now() local time = redis.call('time') return time[1] + time[2] / 1e6 end
-        local start = now()
-        while now() < start + 0.4 do end
-        redis.call('flushdb')
-    """
     dlm = interface.manager([server])
     with contextlib.ExitStack() as stack:
         waiters = []
@@ -250,7 +254,11 @@ def test_flush_that_blocks_the_server_holds_back_every_waiter(interface, server)
             waiters.append(stack.enter_context(queued(server, dlm.mutex(name, timeout=HANG_TIMEOUT), name)))
             time.sleep(0.06)
         flushed_at = time.monotonic()
-        server.admin.eval(slow_flush, 0)
+        server.freeze()
+        thaw = threading.Timer(0.38, server.thaw)
+        thaw.start()
+        flush([server])
+        thaw.join()
     assert min(entered.result() for entered in waiters) >= flushed_at + FLUSH_WAIT
 
 
@@ -399,6 +407,7 @@ def test_wait_is_logged(server, caplog):
 
 
 @pytest.mark.timing
+@WITHOUT_LATENCY
 def test_checks_of_many_leases_delay_no_renewal(server, make_proxy):
     network = make_proxy(server)
     dlm = Redlock([network.url])

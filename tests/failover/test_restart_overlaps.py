@@ -24,6 +24,7 @@ from support.restarts import (
     LONG_TTL,
     RESTART,
     USER_WITHOUT_INFO,
+    WITHOUT_LATENCY,
     as_user,
     cut_off,
     flushing,
@@ -293,6 +294,7 @@ def test_server_that_rejects_writes_after_restart(spawn, neighbor):
 
 
 @pytest.mark.timing
+@WITHOUT_LATENCY
 def test_many_leases_are_restored_within_grace_period(spawn, make_proxy):
     server = spawn()
     network = make_proxy(server)

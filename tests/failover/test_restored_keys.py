@@ -14,7 +14,7 @@ from redlock import AsyncRedlock, LockContended, LockLost, Redlock
 from support.locks import HANG_TIMEOUT, assert_refused, held, nothing_left, take, warm
 from support.loops import run
 from support.programs import Program
-from support.restarts import GRACE_PERIOD, LONG_TTL, RESTART, restart_until_restored, stranger
+from support.restarts import GRACE_PERIOD, LONG_TTL, RESTART, WITHOUT_LATENCY, restart_until_restored, stranger
 from support.servers import wait_until
 
 SETTLE = 0.5  # seconds in which a holder would have restored a key
@@ -327,6 +327,7 @@ def test_on_lost_gets_restored_lock_through_another_object(server, host):
 
 
 @pytest.mark.timing
+@WITHOUT_LATENCY
 def test_many_leases_are_restored_within_grace_period(server):
     source = """
         dlm = Redlock([sys.argv[1]])

@@ -9,17 +9,16 @@ import time
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+import pytest
 import redis
 
 from redlock import Redlock
 
 from .locks import HANG_TIMEOUT, take
-from .servers import wait_until
+from .servers import LOOPBACK, wait_until
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
-
-    import pytest
 
     from .locks import HasUrl
     from .servers import Server
@@ -32,6 +31,9 @@ ASSUMED_RESTART = "may have restarted"  # part of that message, and of the log, 
 
 # Server arguments for a user who lacks INFO, as under the stock ACL rules of some providers.
 USER_WITHOUT_INFO = ("--user", "app", "on", ">secret", "~*", "&*", "+@all", "-@dangerous")
+
+# For a test that needs thousands of round trips, or measures throughput.
+WITHOUT_LATENCY = pytest.mark.parametrize("round_trips", [LOOPBACK], ids=["loopback"])
 
 _NUMBERS = itertools.count()
 

@@ -109,7 +109,8 @@ class SentinelGroup:
         for _ in range(2):
             self.servers.append(Server(kind, *args, password=password, round_trip=next(self._round_trips)))
         first, second = self.servers
-        second.admin.replicaof(first.host, str(first.port))  # first, or the sentinels notice it ten seconds late
+        second.admin.replicaof(first.host, str(first.port))
+        wait_until(lambda: first.info("connected_slaves"), GOSSIP)  # or the sentinels notice it ten seconds late
         for _ in range(3):
             round_trip = next(self._round_trips)
             self.sentinels.append(
