@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 # Seconds after --max-hold at which the watchdog terminates the child, in case this process is stopped.
 _WATCHDOG_DELAY = 0.5
 _KILL_TIMEOUT = 0.5  # seconds that the release waits for SIGKILL to take effect
-_ANNOUNCE_DELAY = 1.0  # seconds after which a wait for the rest of the group is explained
+_EXPLAIN_DELAY = 1.0  # seconds after which a wait for the rest of the group is explained
 
 Cause = Literal["lost", "max-hold"]
 
@@ -140,7 +140,7 @@ class Supervisor:
             self._child.send_signal(signal.SIGKILL)
 
     def _drain(self) -> None:
-        self._phase, self._due_at = _Phase.DRAINING, now() + _ANNOUNCE_DELAY
+        self._phase, self._due_at = _Phase.DRAINING, now() + _EXPLAIN_DELAY
 
     def _terminate(self, cause: Cause | None, *, since: float) -> None:
         """Send the group SIGTERM, and schedule SIGKILL for ``--kill-after`` from ``since``."""
