@@ -515,6 +515,13 @@ def test_flush_warning_needs_flush_and_other_data(spawn, doctor):
 
 
 @pytest.mark.all_server_kinds
+def test_fences_do_not_hide_other_data(spawn):
+    server = spawn()
+    server.admin.flushdb()
+    server.admin.mset({f"account:{number}::rlfence": 1 for number in range(1000)} | dict.fromkeys(range(10), "page"))
+    assert all(find_flushes_beside_data(server.admin, manager([server])) == ["FLUSHDB"] for _ in range(10))
+
+
 def test_flush_check_knows_every_key_of_a_lock(spawn, doctor):
     master, server = spawn(), spawn()
     replicate(master, server)

@@ -10,10 +10,19 @@ from redlock._core.status import is_lock, list_entries
 if TYPE_CHECKING:
     from redlock import Redlock
 
-# In a script, because a pause of writes holds that back. During such a pause, a bare RANDOMKEY can hang a server whose
-# keys have all expired.
-_SAMPLE_KEYS = "local keys = {} for i = 1, 100 do keys[i] = redis.call('RANDOMKEY') end return keys"
-_HELPER_INFIX = b"::rl"  # reserved for permits, fences, queues, readers and gates
+# Returns up to 100 random keys. Skips those with "::rl", which is reserved for permits, queues, readers, gates and
+# fences, because a day's fences can far outnumber a cache's keys.
+# This is a script, because a pause of writes holds that back. During such a pause, a bare RANDOMKEY can hang a server
+# whose keys have all expired.
+_SAMPLE_KEYS = """
+local keys = {}
+for _ = 1, 2000 do
+    local key = redis.call('RANDOMKEY')
+    if not key or #keys == 100 then break end
+    if not string.find(key, '::rl', 1, true) then table.insert(keys, key) end
+end
+return keys
+"""
 _GUARD_KEY = b"redlock::failover"
 
 
@@ -27,8 +36,7 @@ def find_flushes_beside_data(client: Any, manager: Redlock) -> list[str] | None:
     if not commands:
         return []
 
-    sample = {key for key in client.eval(_SAMPLE_KEYS, 0) if key is not None}
-    names = [key for key in sample if _HELPER_INFIX not in key and key != _GUARD_KEY]
+    names = list(set(client.eval(_SAMPLE_KEYS, 0)) - {_GUARD_KEY})
     if not names:
         return []
 
