@@ -522,6 +522,7 @@ def test_fences_do_not_hide_other_data(spawn):
     assert all(find_flushes_beside_data(server.admin, manager([server])) == ["FLUSHDB"] for _ in range(10))
 
 
+@pytest.mark.all_server_kinds
 def test_flush_check_knows_every_key_of_a_lock(spawn, doctor):
     master, server = spawn(), spawn()
     replicate(master, server)
