@@ -283,14 +283,13 @@ impl Restarts {
         lock(&self.incarnations).grace_period.is_some_and(|period| period.is_in_progress(now))
     }
 
-    /// Records that a call waits for a grace period. Returns when the period ends, or `None` if it is over or concerns
-    /// only some slots.
+    /// Records that a call waits for a grace period. Returns when the latest period for all keys ends, or has ended.
     pub fn record_delayed_call(&self, now: Instant) -> Option<Instant> {
         self.log_grace_period(now);
         let mut incarnations = lock(&self.incarnations);
         let period = incarnations.grace_period.as_mut()?;
         period.record_write(Write::Accepted, now); // the call's dry run may have been sent just before the period began
-        period.ends_at().filter(|&end| now < end)
+        period.ends_at()
     }
 
     /// Logs the latest grace period and its cause, unless that has been done.

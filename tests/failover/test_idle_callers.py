@@ -99,3 +99,17 @@ def test_call_outlasts_stall_of_needed_server_in_grace_period(spawn, query):
             assert call() < GRACE_PERIOD + 1
         finally:
             thaw.join()
+
+
+@pytest.mark.timing
+def test_frozen_server_is_not_awaited_between_the_ends_of_two_periods(interface, spawn):
+    """A call that waited there would keep the first server's key, and use up the timeouts of the calls behind it."""
+    near, far, frozen = servers = spawn_at(spawn, 2, 25, 2)
+    dlm = interface.manager(servers)
+    lock_once(dlm)
+    frozen.freeze()
+    near.restart()
+    far.restart()
+    with ThreadPoolExecutor(2) as threads:
+        durations = list(threads.map(lambda name: lock_once(dlm, name), "ab"))
+    assert max(durations) < GRACE_PERIOD + 0.45
