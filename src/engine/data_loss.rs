@@ -117,7 +117,7 @@ impl CheckTrigger {
     /// Events are dated when they are read, so those that a lookout finds first may be of any age. They cause a check,
     /// but must not delay the next.
     fn new(now: Instant) -> Self {
-        let counted_until = now.after(2 * LOOKOUT_INTERVAL);
+        let counted_until = now.after(LOOKOUT_INTERVAL);
         Self(Mutex::new(TriggerState { occurred_at: Instant::default(), counted_until, quiet_until: now }))
     }
 
