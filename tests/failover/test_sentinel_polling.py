@@ -78,6 +78,16 @@ def test_polling_needs_one_connection_and_ends_with_the_last_lease(scripted, mas
     assert len(sentinel.commands) == before
 
 
+@pytest.mark.timing
+def test_renewal_shares_the_polled_connection(scripted, masters):
+    """A sentinel at its connection limit would reject another."""
+    sentinel = scripted(naming(*masters(1)))
+    dlm = Redlock([url_of(sentinel)])
+    with dlm.mutex("r", ttl=6):
+        wait_until(lambda: dlm.stats().extended)
+        assert sentinel.connections == 2, "the caller's and the driver's"
+
+
 @pytest.mark.slow
 def test_subscribed_holder_does_not_poll(sentinel_group, make_proxy):
     network = make_proxy(sentinel_group.sentinels[0])
