@@ -21,17 +21,19 @@ def url_of(*sentinels):
     return f"redis+sentinel://{','.join(f'{each.host}:{each.port}' for each in sentinels)}/{SERVICE}"
 
 
-def naming(master):
-    """The script of a sentinel that names this master, and rejects subscriptions."""
-    return lambda command: address_of(master) if command.name == "SENTINEL" else None
+def naming(master, unknown="SUBSCRIBE"):
+    """The script of a sentinel that names this master, and lacks one of the commands that a subscription needs."""
+    replies = {"SENTINEL": address_of(master), unknown: b"-ERR unknown command '%b'\r\n" % unknown.encode()}
+    return lambda command: replies.get(command.name)
 
 
-def test_holder_follows_each_failover(interface, scripted, servers):
-    sentinel = scripted(naming(servers[0]))
+@pytest.mark.parametrize("unknown", ["SUBSCRIBE", pytest.param("HELLO", marks=pytest.mark.slow)])
+def test_holder_follows_each_failover(interface, scripted, servers, unknown):
+    sentinel = scripted(naming(servers[0], unknown))
     dlm = interface.redlock([url_of(sentinel)])
     lease = take(dlm, ttl=LONG_TTL)
     for promoted in servers[1:]:
-        sentinel.script = naming(promoted)
+        sentinel.script = naming(promoted, unknown)
         wait_until(lambda: promoted.get("r") == lease.key, what="the restored key")  # noqa: B023 - called right here
     with pytest.raises(LockLost, match=RESTART):
         lease.release()
