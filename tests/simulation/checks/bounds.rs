@@ -74,7 +74,13 @@ impl Plan {
         // Limit (failover.md): every call but `lock()` waits out a grace period, whatever its timeout. That takes one
         // failed round, and the attempt then starts over.
         let is_restart = |(_, fault): &(_, Fault)| matches!(fault, Fault::Kill { .. } | Fault::PowerCut { .. });
-        let has_restart = self.hides_identities || self.faults.iter().any(is_restart);
+        // Limit (failover.md): without an identity, an outage counts as a restart. A handshake that is closed twice falls
+        // back to one that reads no identity.
+        let is_close = |(_, fault): &&(_, Fault)| {
+            matches!(fault, Fault::Close { .. } | Fault::Reset { .. } | Fault::Stall { reset: true, .. })
+        };
+        let may_lack_identity = self.hides_identities || self.faults.iter().filter(is_close).count() >= 2;
+        let has_restart = may_lack_identity || self.faults.iter().any(is_restart);
         let grace = if has_restart { round + as_nanos(GRACE_PERIOD) } else { 0 };
         match request.retry {
             Retry::Count(attempts) => attempts * (MAX_ROUNDS_PER_ATTEMPT * round + delay_with_jitter),
