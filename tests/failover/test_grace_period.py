@@ -165,7 +165,8 @@ def test_unsteady_server_causes_no_storm(spawn, make_proxy, caplog, fault, has_i
         time.sleep(0.01)
         proxy.accept()
         time.sleep(0.01)
-    assert len(proxy.links) <= 5 + 8 * (time.monotonic() - start)
+    reconnections = 1 + (time.monotonic() - start) / 0.4
+    assert len(proxy.links) <= 1 + 5 * reconnections  # a handshake that is cut short is retried with fewer commands
     assert len(caplog.messages) <= 2
     for lease in leases:
         lease.release()
