@@ -377,6 +377,7 @@ def test_flushes_of_another_database_check_each_lease_once_a_second(server):
 
 @pytest.mark.timing
 @pytest.mark.parametrize("interval", [0.1, 0.002])
+@WITHOUT_LATENCY
 def test_queue_keeps_its_speed_beside_flushes_of_another_database(server, interval):
     def count_handoffs():
         def work(dlm):

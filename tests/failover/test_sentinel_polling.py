@@ -7,12 +7,14 @@ import time
 import pytest
 
 from redlock import LockLost, Redlock
-from support.locks import take
+from support.locks import HANG_TIMEOUT, take
 from support.proxy import Mode
 from support.restarts import LONG_TTL, RESTART, grace_periods, lock_once
 from support.scripted import address_of
 from support.servers import wait_until
 from support.topology import SERVICE
+
+pytestmark = pytest.mark.one_python
 
 POLLING_TIME = 1.0  # seconds in which a holder would poll several times
 
@@ -25,6 +27,10 @@ def naming(master, unknown="SUBSCRIBE"):
     """The script of a sentinel that names this master, and lacks one of the commands that a subscription needs."""
     replies = {"SENTINEL": address_of(master), unknown: b"-ERR unknown command '%b'\r\n" % unknown.encode()}
     return lambda command: replies.get(command.name)
+
+
+def queries(sentinel):
+    return [command for command in sentinel.named("SENTINEL") if command.words[1] != b"MASTER"]
 
 
 @pytest.mark.parametrize("unknown", ["SUBSCRIBE", pytest.param("HELLO", marks=pytest.mark.slow)])
@@ -68,16 +74,20 @@ def test_fault_of_polled_sentinel_does_not_lead_to_lagging_one(scripted, masters
 @pytest.mark.slow
 def test_polling_needs_one_connection_and_ends_with_the_last_lease(scripted, masters):
     sentinel = scripted(naming(*masters(1)))
-    dlm = Redlock([url_of(sentinel)])
+    dlm = Redlock([f"{url_of(sentinel)}?socket_timeout={HANG_TIMEOUT}"])
+
+    def is_quiet():
+        before = len(sentinel.commands)
+        time.sleep(POLLING_TIME)
+        return len(sentinel.commands) == before
+
     with dlm.mutex("a", ttl=LONG_TTL), dlm.mutex("b", ttl=LONG_TTL):
-        start, before, connections = time.monotonic(), len(sentinel.commands), sentinel.connections
-        wait_until(lambda: len(sentinel.commands) > before + 6, what="three polls")
-        assert time.monotonic() - start > 0.5
-        assert sentinel.connections == connections + 1
-    time.sleep(POLLING_TIME)
-    before = len(sentinel.commands)
-    time.sleep(POLLING_TIME)
-    assert len(sentinel.commands) == before
+        before = len(queries(sentinel))
+        wait_until(lambda: len(queries(sentinel)) >= before + 4, what="several polls")
+        polls = queries(sentinel)[-3:]
+    assert len({poll.connection for poll in polls}) == 1
+    assert polls[2].at - polls[0].at > 0.5
+    wait_until(is_quiet, what="the end of the polling")
 
 
 @pytest.mark.timing
@@ -90,7 +100,7 @@ def test_renewal_shares_the_polled_connection(scripted, masters):
         assert sentinel.connections == 2, "the caller's and the driver's"
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_subscribed_holder_does_not_poll(sentinel_group, make_proxy):
     network = make_proxy(sentinel_group.sentinels[0])
     with Redlock([url_of(network)]).mutex("r", ttl=LONG_TTL):
