@@ -27,6 +27,7 @@ from support.locks import (
     with_long_timeout,
 )
 from support.loops import run
+from support.restarts import WITHOUT_LATENCY
 from support.scripted import NIL, OK, Action, DelayedReply
 from support.servers import queue_key, wait_until
 from support.topology import SERVICE, SLOTS, Cluster
@@ -679,6 +680,7 @@ def test_redirect_to_dead_node_fails_lock(scripted, spawn, caplog):
 
 
 @pytest.mark.timing
+@WITHOUT_LATENCY
 def test_redirect_is_ignored_after_round_is_decided(scripted, masters):
     """The round is over, so a late SET could leave a key behind."""
     servers, target = masters(2), scripted()

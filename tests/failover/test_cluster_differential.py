@@ -11,6 +11,7 @@ import pytest
 from compat.test_differential import redlock_py  # noqa: F401 - a fixture
 from support.locks import HANG_TIMEOUT, nothing_left
 from support.programs import source_of
+from support.servers import LOOPBACK
 from support.topology import Cluster
 
 pytestmark = pytest.mark.one_python
@@ -22,6 +23,12 @@ def read_reply(process):
     line = process.stdout.readline()
     assert line, "the worker has exited"
     return json.loads(line)
+
+
+@pytest.fixture
+def round_trips():
+    """Slots move here, but no key is lost."""
+    return LOOPBACK
 
 
 @pytest.fixture(params=["redlock-py", "redlock-rs"])

@@ -16,7 +16,7 @@ import pytest
 from redlock import AsyncRedlock, Redlock
 from support.locks import HANG_TIMEOUT, occupy, take
 from support.programs import Program
-from support.servers import wait_until
+from support.servers import LOOPBACK, wait_until
 
 pytestmark = [pytest.mark.one_python, pytest.mark.timing]
 
@@ -32,6 +32,12 @@ LOCKS = {
     "semaphore": lambda dlm: dlm.semaphore("permits", 2),  # the test holds the other permit
     "writer": lambda dlm: dlm.rwlock("shared").write,
 }
+
+
+@pytest.fixture
+def round_trips():
+    """No server fails here, and many turns must fit into a few seconds."""
+    return LOOPBACK
 
 
 @pytest.fixture(params=WITH_TRACKING + WITHOUT_TRACKING)

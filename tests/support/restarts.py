@@ -32,7 +32,7 @@ ASSUMED_RESTART = "may have restarted"  # part of that message, and of the log, 
 # Server arguments for a user who lacks INFO, as under the stock ACL rules of some providers.
 USER_WITHOUT_INFO = ("--user", "app", "on", ">secret", "~*", "&*", "+@all", "-@dangerous")
 
-# For a test that needs thousands of round trips, or measures throughput.
+# For a test that needs thousands of round trips, measures throughput, or sets its own delays.
 WITHOUT_LATENCY = pytest.mark.parametrize("round_trips", [LOOPBACK], ids=["loopback"])
 
 _NUMBERS = itertools.count()
