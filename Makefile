@@ -186,12 +186,12 @@ test-mutants: mutants # check that the simulation catches every mutant, or only 
 test-script-model: mutants .venv/.test # compare the simulation's queue script with the real one
 	PYTHONPATH=tests $(BIN)/python .ci/with_servers.py $(LONG_TESTS) --test simulation -- --ignored real_script
 
+# Each resolution mostly waits for the package index, so four run at a time.
 check-groups: | $(UV) # check that the dependencies of `demo` and `test` have wheels for every Python and platform
-	for python in 3.{10..15}; do for platform in {x86_64,aarch64}-{manylinux_2_28,apple-darwin}; do \
-		$(UV) pip compile --quiet --only-binary :all: --python-version $$python --python-platform $$platform \
+	printf '%s\n' 3.{10..15}\ {x86_64,aarch64}-{manylinux_2_28,apple-darwin} | xargs -P 4 -n 2 sh -c ' \
+		$(UV) pip compile --quiet --only-binary :all: --python-version $$0 --python-platform $$1 \
 			pyproject.toml --extra demo --group build --group test --group redis-py >/dev/null \
-			|| { echo "no wheels for Python $$python on $$platform"; exit 1; }; \
-	done; done
+			|| { echo "no wheels for Python $$0 on $$1"; exit 1; }'
 
 # Set OLDEST_RUST to the bin directory of an existing toolchain. Otherwise rustup installs one.
 check-oldest-rust: # check that all targets compile with the minimum Rust version in Cargo.toml
