@@ -7,6 +7,7 @@ import contextlib
 import io
 import json
 import re
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -552,7 +553,7 @@ def test_flush_check_knows_every_key_of_a_lock(spawn, doctor):
     writer.result()
 
 
-@pytest.mark.parametrize("denied", ["-info", "-randomkey", "-pttl", "resetkeys ~lock:*"])
+@pytest.mark.parametrize("denied", ["-info", "-scan", "-pttl", "resetkeys ~lock:*"])
 def test_flush_check_is_silent_without_permission(spawn, run_json, denied):
     server = spawn("--user", "app", "on", ">pw", "~*", "+@all", *denied.split())
     server.admin.flushdb()
@@ -561,14 +562,27 @@ def test_flush_check_is_silent_without_permission(spawn, run_json, denied):
     assert [each for each in report["findings"] if each["check"] == "flush"] == []
 
 
-@pytest.mark.slow
+def test_flush_check_stops_at_first_denied_key(spawn):
+    """Each denial is an entry in the server's ACL log, which keeps only the latest."""
+    server = spawn("--user", "app", "on", ">pw", "~lock:*", "+@all")
+    server.admin.flushdb()
+    server.admin.mset(dict.fromkeys(range(200), "page"))
+    url = f"redis://app:pw@127.0.0.1:{server.port}"
+    with redis.Redis.from_url(url, **RESP2) as client:
+        assert find_flushes_beside_data(client, Redlock([url])) is None
+    assert len({entry["object"].partition("::rl")[0] for entry in server.admin.acl_log()}) == 1
+
+
 @pytest.mark.all_server_kinds
-def test_flush_check_does_not_hang_paused_server(spawn):
-    """While writes are paused, Redis 6.2 can't delete an expired key, and a bare RANDOMKEY never finds another."""
-    server = spawn()
-    server.admin.pipeline().flushdb().set("r", 1, px=20).client_pause(500, all=False).execute()
-    wait_until(lambda: not server.admin.exists("r"))
-    assert find_flushes_beside_data(server.admin, manager([server])) == []
+def test_doctor_examines_few_of_many_expired_keys(spawn, kind, doctor):
+    """A command that looks for a live key deletes expired ones until it finds one, and blocks the server meanwhile."""
+    server = spawn(*([] if kind is ServerKind.REDIS62 else ["--enable-debug-command", "yes"]))
+    server.admin.flushdb()
+    server.admin.execute_command("DEBUG SET-ACTIVE-EXPIRE 0")
+    server.admin.eval("for number = 1, 20000 do redis.call('SET', number, 1, 'PX', 1) end", 0)
+    time.sleep(0.01)
+    assert doctor(server.url) == (0, [])
+    assert server.admin.dbsize() > 17_000
 
 
 def test_flush_remedy_keeps_data_and_lock(spawn, remedy, doctor):
@@ -594,9 +608,17 @@ def test_flush_remedy_keeps_data_and_lock(spawn, remedy, doctor):
             assert doctor(new) == (0, [])
 
 
-@pytest.mark.parametrize("command, is_cluster", [("FLUSHALL", False), ("FLUSHDB", True)])
-def test_flush_remedy_is_separate_server_if_another_database_does_not_help(command, is_cluster):
-    server = Facts("a", info={"cluster_enabled": is_cluster}, flushes_beside_data=[command])
+@pytest.mark.parametrize(
+    "command, info",
+    [
+        ("FLUSHALL", {"maxmemory": 0}),
+        ("FLUSHDB", {"maxmemory": 0, "cluster_enabled": True}),
+        ("FLUSHDB", {"maxmemory": 1, "maxmemory_policy": "allkeys-lfu"}),
+        ("FLUSHDB", {"maxmemory_policy": "volatile-lru"}),  # some services hide their limit
+    ],
+)
+def test_flush_remedy_is_separate_server_if_another_database_does_not_help(command, info):
+    server = Facts("a", info=info, flushes_beside_data=[command])
     (finding,) = run_check("flush", server)
     assert "separate server" in finding.remedy
     assert "another database" not in finding.remedy

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
+import itertools
 from typing import TYPE_CHECKING, Any
 
 from redlock._core import operations
 from redlock._core.status import is_lock, list_entries
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator
+
     from redlock import Redlock
 
-# Returns up to 100 random keys. Skips those with "::rl", which is reserved for permits, queues, readers, gates and
-# fences, because a day's fences can far outnumber a cache's keys.
-# This is a script, because a pause of writes holds that back. During such a pause, a bare RANDOMKEY can hang a server
-# whose keys have all expired.
-_SAMPLE_KEYS = """
-local keys = {}
-for _ = 1, 2000 do
-    local key = redis.call('RANDOMKEY')
-    if not key or #keys == 100 then break end
-    if not string.find(key, '::rl', 1, true) then table.insert(keys, key) end
-end
-return keys
-"""
+# Each SCAN does a bounded amount of work. RANDOMKEY does not: it blocks the server until it finds an unexpired key.
+_MAX_PAGES = 20
+_PAGE_SIZE = 100
+_MAX_SAMPLES = 100
 _GUARD_KEY = b"redlock::failover"
 
 
@@ -36,15 +30,29 @@ def find_flushes_beside_data(client: Any, manager: Redlock) -> list[str] | None:
     if not commands:
         return []
 
-    names = list(set(client.eval(_SAMPLE_KEYS, 0)) - {_GUARD_KEY})
-    if not names:
-        return []
-
+    # Read one key at a time, so that a user with a key pattern doesn't fill the server's ACL log with denials.
     route = manager._redlock_route()
-    found = route.run(operations.inspect(route, names))
-    if found.reason:
-        return None
-    return [] if all(is_lock(entry) for entry in list_entries(found)) else commands
+    for key in itertools.islice(_scan_candidates(client), _MAX_SAMPLES):
+        found = route.run(operations.inspect(route, [key], brief=True))
+        if found.reason:
+            return None
+        if not all(map(is_lock, list_entries(found))):
+            return commands
+    return []
+
+
+def _scan_candidates(client: Any) -> Iterator[bytes]:
+    """Yield the keys in the first pages of a scan that may be other data.
+
+    Skips those with "::rl", which is reserved for permits, queues, readers, gates and fences, because a day's fences
+    can far outnumber a cache's keys.
+    """
+    cursor = 0
+    for _ in range(_MAX_PAGES):
+        cursor, keys = client.scan(cursor, count=_PAGE_SIZE)
+        yield from (key for key in keys if b"::rl" not in key and key != _GUARD_KEY)
+        if not cursor:
+            return
 
 
 def _has_run(statistics: dict[str, Any], command: str) -> bool:
