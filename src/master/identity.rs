@@ -12,7 +12,7 @@ use futures_util::future::join;
 use futures_util::stream::FuturesUnordered;
 use redis::{Value, cmd};
 
-use crate::error::Error;
+use crate::error::{Error, ReplyError};
 use crate::master::connection::{Connection, ServerIds};
 use crate::master::restarts::{Identity, Promotion, ServerIdentity};
 use crate::master::shared::SharedMaster;
@@ -54,6 +54,8 @@ pub(super) async fn identify(
     }
     let info = match query_ids(connection).await {
         Err(error @ (Error::Timeout | Error::Closed)) => return Err(error),
+        // The handshake is repeated, and then falls back as for a proxy that closes the connection on `INFO`.
+        Err(Error::Reply(ReplyError::Unusable(_))) => return Err(Error::Closed),
         info => info,
     };
     let server = info.as_ref().ok().and_then(parse_identity);
@@ -155,7 +157,10 @@ async fn identify_in_full(
     shared: &SharedMaster,
     handle: &Handle,
 ) -> Result<ServerIdentity, Error> {
-    let info = info.await?;
+    let info = match info.await {
+        Err(Error::Reply(ReplyError::Unusable(_))) => Info::new(),
+        info => info?,
+    };
     if is_cluster(&info) {
         return Err(Error::Denied(GUARD_ON_CLUSTER.into()));
     }
@@ -195,7 +200,10 @@ async fn query_promotion_age(connection: &Connection, id: &str) -> Duration {
 async fn query_info(connection: &Connection, section: &str) -> Result<Info, Error> {
     let reply = connection.call(cmd("INFO").arg(section), None).await?;
     let text = match reply.extract_error().map_err(Error::from) {
-        Ok(reply) => redis::from_redis_value::<String>(reply).unwrap_or_default(),
+        Ok(text @ (Value::BulkString(_) | Value::VerbatimString { .. })) => {
+            redis::from_redis_value::<String>(text).unwrap_or_default()
+        }
+        Ok(other) => return Err(connection.abort_for_stray_reply("INFO", &other)),
         Err(error) if error.is_transient() => return Err(error),
         Err(_) => return Err(Error::Denied(GUARD_WITHOUT_INFO.into())),
     };

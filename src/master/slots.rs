@@ -25,7 +25,8 @@ pub(super) async fn query_slots(connection: &Connection) -> Result<SlotsReply, E
     let _expected = connection.expect_values(SLOT_MAP_KIB);
     let reply = connection.call(cmd("CLUSTER").arg("SLOTS"), None).await?;
     match reply.extract_error() {
-        Ok(reply) => Ok(SlotsReply::Ranges(parse_slots(reply, connection.address()))),
+        Ok(reply @ Value::Array(_)) => Ok(SlotsReply::Ranges(parse_slots(reply, connection.address()))),
+        Ok(other) => Err(connection.abort_for_stray_reply("CLUSTER SLOTS", &other)),
         Err(error) => Ok(SlotsReply::Rejected(error.into())),
     }
 }

@@ -452,6 +452,42 @@ def test_extra_reply_does_not_desync_connection(scripted, extra, name, position)
             prompt(lambda lock=lock: dlm.unlock(lock))
 
 
+@pytest.mark.parametrize("name, unsupported", [("INFO", []), ("EVALSHA", ["INFO"]), ("PING", ["INFO", "EVAL"])])
+def test_stray_reply_in_handshake_does_not_grant_held_lock(scripted, name, unsupported):
+    """The last command of a handshake gets two extra OKs. What follows the first arrives only behind the SET."""
+    server = scripted()
+    postponed = {}
+
+    def script(command):
+        if command.name in unsupported:
+            return Action.CLOSE
+        if command.name == "SET":
+            return postponed.pop(command.connection, b"") + NIL
+        if command.name == name and command.words[1:] != (b"server",):
+            postponed[command.connection] = OK + server._store.answer(command)
+            return OK
+        return None
+
+    server.script = script
+    dlm = manager([server], retry_count=1)
+    for _ in range(3):
+        assert prompt(lambda: dlm.lock("held", TTL)) is False
+    assert postponed
+
+
+@pytest.mark.parametrize("reply", [OK, NIL, b":1\r\n"], ids=["ok", "nil", "one"])
+def test_proxy_with_odd_reply_to_info_works_like_one_that_hides_it(scripted, reply):
+    server = scripted(always("INFO", reply))
+    dlm = manager([server], retry_count=1)
+    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL) is False
+    asked = {command.connection for command in server.named("INFO")}
+    assert asked.isdisjoint(command.connection for command in server.named("SET"))
+
+    with pytest.raises(QuorumUnavailable, match="INFO has no run_id"):
+        Redlock([server.url], restart_guard=1).mutex("r").acquire()
+
+
 def test_set_is_not_resent_after_connection_reset(scripted):
     """The server executed the SET and cut the connection. If the SET were sent again, its own key would refuse it."""
     server = scripted()
