@@ -63,33 +63,39 @@ impl Plan {
         (ttl_ms * MS / 2).min(as_nanos(REPLY_TIMEOUT)) + self.release_bound()
     }
 
-    /// The longest that an acquisition may take, including its retry delays and the rollbacks of failed rounds.
-    pub fn lock_bound(&self, request: &Request) -> Nanos {
+    /// The longest that a round may take, including its rollback.
+    fn round_bound(&self, request: &Request) -> Nanos {
         // A round may wait for one master, and then for all others.
         let voting = (request.ttl_ms * MS / 2).min(2 * self.socket_timeout.max(as_nanos(REPLY_TIMEOUT)));
+        let reading_permits = if request.target.permits().is_empty() { 0 } else { self.release_bound() };
+        reading_permits + voting + self.release_bound()
+    }
+
+    /// The longest that an acquisition may take without a grace period, including its retry delays.
+    pub fn lock_bound(&self, request: &Request) -> Nanos {
         let permits = request.target.permits().len() as u64;
-        let reading_permits = if permits > 0 { self.release_bound() } else { 0 };
-        let round = reading_permits + voting + self.release_bound();
+        let round = self.round_bound(request);
         let delay_with_jitter = self.retry_delay * 11 / 10;
-        // Limit (failover.md): every call but `lock()` waits out a grace period, whatever its timeout. That takes one
-        // failed round, and the attempt then starts over.
-        let is_restart = |(_, fault): &(_, Fault)| matches!(fault, Fault::Kill { .. } | Fault::PowerCut { .. });
-        // Limit (failover.md): without an identity, an outage counts as a restart. A handshake that is closed twice falls
-        // back to one that reads no identity.
-        let is_close = |(_, fault): &&(_, Fault)| {
-            matches!(fault, Fault::Close { .. } | Fault::Reset { .. } | Fault::Stall { reset: true, .. })
-        };
-        let may_lack_identity = self.hides_identities || self.faults.iter().filter(is_close).count() >= 2;
-        let has_restart = may_lack_identity || self.faults.iter().any(is_restart);
-        let grace = if has_restart { round + as_nanos(GRACE_PERIOD) } else { 0 };
         match request.retry {
             Retry::Count(attempts) => attempts * (MAX_ROUNDS_PER_ATTEMPT * round + delay_with_jitter),
-            Retry::Never => (MAX_ROUNDS_PER_ATTEMPT + permits) * round + grace,
+            Retry::Never => (MAX_ROUNDS_PER_ATTEMPT + permits) * round,
             // An attempt that starts just before the timeout may finish. It may read, set and roll back each permit.
             Retry::Until(timeout) if self.is_ideal(request.ttl_ms) => {
                 as_nanos(timeout) + self.time_to_attempt() + permits * self.round_trips(4)
             }
-            Retry::Until(timeout) => as_nanos(timeout) + as_nanos(REPLY_TIMEOUT) + self.release_bound() + grace,
+            Retry::Until(timeout) => as_nanos(timeout) + as_nanos(REPLY_TIMEOUT) + self.release_bound(),
+        }
+    }
+
+    /// How much longer a grace period may make an acquisition.
+    ///
+    /// Limit (failover.md): every call but `lock()` waits out a grace period, whatever its timeout. That takes one failed
+    /// round, and the attempt then starts over.
+    pub fn grace_bound(&self, request: &Request) -> Nanos {
+        match request.retry {
+            Retry::Count(_) => 0,
+            Retry::Until(_) if self.is_ideal(request.ttl_ms) => 0,
+            Retry::Never | Retry::Until(_) => self.round_bound(request) + as_nanos(GRACE_PERIOD),
         }
     }
 
@@ -116,6 +122,28 @@ impl Plan {
 }
 
 impl World {
+    /// The longest that the current call of `op` may take, given the faults so far.
+    pub fn call_bound(&self, op: &Op) -> Nanos {
+        let is_restart = |(_, fault): &(_, Fault)| matches!(fault, Fault::Kill { .. } | Fault::PowerCut { .. });
+        // Limit (failover.md): without an identity, an outage counts as a restart.
+        let may_lack_identity = self.plan.hides_identities
+            || self.masters().any(|master| self.was_first_handshake_closed_twice(op.client, master));
+        let may_meet_grace_period = may_lack_identity || self.plan.faults.iter().any(is_restart);
+        op.bound + if may_meet_grace_period { op.grace_bound } else { 0 }
+    }
+
+    /// Whether faults closed two connections of a session in a row, before the client had finished any handshake.
+    ///
+    /// Limit (failover-details.md): the pool then concludes that a proxy rejects `INFO`, and reads no identity.
+    fn was_first_handshake_closed_twice(&self, client: usize, master: usize) -> bool {
+        let conns = self.conns.iter().filter(|conn| conn.client == client && conn.master == master);
+        let unfinished: Vec<_> = conns.take_while(|conn| !conn.was_used_after_identity()).collect();
+        unfinished.iter().enumerate().any(|(index, first)| {
+            let second = unfinished[index + 1..].iter().find(|conn| conn.session == first.session);
+            first.is_faulty && second.is_some_and(|conn| conn.is_faulty)
+        })
+    }
+
     /// The longest that the release of a lease may take. It may wait for an extension, and then read for a second.
     pub fn lease_bound(&self) -> Nanos {
         let extension = self.plan.extension_bound(self.plan.longest_ttl_ms());

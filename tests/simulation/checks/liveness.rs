@@ -33,8 +33,8 @@ impl World {
 
     /// Checks the duration of the current call of `op`, during which the driver was descheduled for `driver_delay`.
     pub fn check_deadline(&mut self, op: usize, driver_delay: Nanos) {
-        let Op { client, start, bound, .. } = self.history.ops[op];
-        self.check_duration(op, client, start, bound + driver_delay);
+        let call = &self.history.ops[op];
+        self.check_duration(op, call.client, call.start, self.call_bound(call) + driver_delay);
     }
 
     /// Checks that a call by `client` took at most `bound`.
