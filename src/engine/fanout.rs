@@ -84,9 +84,14 @@ impl<T> Fanout<T> {
         self.awaited.iter().filter(|&&is_awaited| is_awaited).count()
     }
 
+    /// Returns whether any master has sent a reply that does not count toward the quorum.
+    pub(super) fn has_refusal(&self) -> bool {
+        !self.replies.iter().flatten().all(self.agrees)
+    }
+
     /// Returns whether the verdict is open only because replies are missing, with no master having disagreed.
     pub(super) fn is_stalled(&self) -> bool {
-        self.verdict() == Verdict::Open && self.replies.iter().flatten().all(self.agrees)
+        self.verdict() == Verdict::Open && !self.has_refusal()
     }
 
     /// Returns the verdict based on the replies so far.
