@@ -27,6 +27,8 @@ pub struct Scan {
     /// The nodes left to scan, with the current one last. `None` before the first batch.
     nodes: Option<Vec<Option<Address>>>,
     cursor: u64,
+    /// An earlier cursor of the current node, or 0. A scan that returns to it would never end.
+    checkpoint: u64,
     /// The approximate number of keys examined so far.
     pub scanned: usize,
     /// The keys in the latest batch. The caller removes those that it does not want the next batch to read.
@@ -74,8 +76,13 @@ async fn advance(master: &Master, pattern: &[u8], scan: Scan) -> Result<Scan, Er
     let (cursor, unread) = reply?;
     if cursor == 0 {
         nodes.pop();
+    } else if cursor == scan.checkpoint {
+        return Err(Error::unusable_reply(&"SCAN returned the same cursor twice"));
     }
-    Ok(Scan { nodes: Some(nodes), cursor, scanned: scan.scanned + BATCH_SIZE, unread, names })
+    // The checkpoint moves at doubling intervals, which finds a cycle of any length (Brent's algorithm).
+    let scanned = scan.scanned + BATCH_SIZE;
+    let checkpoint = if cursor == 0 || (scanned / BATCH_SIZE).is_power_of_two() { cursor } else { scan.checkpoint };
+    Ok(Scan { nodes: Some(nodes), cursor, checkpoint, scanned, unread, names })
 }
 
 /// Runs one `SCAN`.

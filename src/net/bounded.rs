@@ -8,6 +8,8 @@ use std::task::{Context, Poll, Waker};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::net::framing::Framing;
+
 /// The number of bytes that a server may always send. The longest expected reply is the one to `INFO server`.
 const BASE_BYTES: u64 = 64 * 1024;
 
@@ -24,6 +26,7 @@ pub(crate) struct Bounded<S> {
     inner: S,
     /// The number of bytes that may still be read. Reduced by each read, and reset by each write.
     allowance: u64,
+    framing: Framing,
     outstanding: Outstanding,
     /// The reader's waker. The first write wakes the reader and clears this field.
     before_first_write: Option<Waker>,
@@ -77,7 +80,13 @@ impl Drop for Expected {
 impl<S> Bounded<S> {
     /// Wraps `inner` with a read limit that scales with `outstanding`.
     pub(crate) fn new(inner: S, outstanding: Outstanding) -> Self {
-        Self { inner, allowance: BASE_BYTES, outstanding, before_first_write: Some(Waker::noop().clone()) }
+        Self {
+            inner,
+            allowance: BASE_BYTES,
+            framing: Framing::default(),
+            outstanding,
+            before_first_write: Some(Waker::noop().clone()),
+        }
     }
 }
 
@@ -89,8 +98,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
         }
         let before = buf.filled().len();
         std::task::ready!(Pin::new(&mut self.inner).poll_read(cx, buf))?;
-        let read = (buf.filled().len() - before) as u64;
-        let Some(remaining) = self.allowance.checked_sub(read) else {
+        let data = &buf.filled()[before..];
+        let Some(remaining) = self.allowance.checked_sub(data.len() as u64).filter(|_| self.framing.accepts(data))
+        else {
             buf.set_filled(before);
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
@@ -105,6 +115,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Bounded<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.allowance = self.outstanding.allowance();
+        self.framing.reset_count();
         if let Some(reader) = self.before_first_write.take() {
             reader.wake();
         }
@@ -129,7 +140,7 @@ mod tests {
     /// Returns how many bytes a stream accepts from a flooding server while `commands` commands are outstanding.
     fn bytes_accepted(commands: usize) -> usize {
         let (near, mut far) = tokio::io::duplex(1 << 22);
-        far.write_all(&vec![b'x'; 1 << 22]).now_or_never().unwrap().unwrap();
+        far.write_all(&vec![b'\n'; 1 << 22]).now_or_never().unwrap().unwrap();
         let outstanding = Outstanding::default();
         let mut near = Bounded::new(near, outstanding.clone());
         let _expected: Vec<_> = (0..commands).map(|_| outstanding.expect()).collect();

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import fnmatch
+import itertools
 import random
 import sys
 import tracemalloc
@@ -11,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from redlock import AsyncRedlock, LockLost, Redlock
+from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
 from support.locks import HANG_TIMEOUT, occupy, take, with_long_timeout
 from support.readers import add_readers
 from support.servers import wait_until
@@ -111,6 +112,26 @@ def test_readers_are_listed_in_pages(server, dlm, per_deadline, pages):
     assert calls(server, "zscore") == 0  # each run of the script sends one
     assert sorted(holder.pid for holder in dlm.status("r").holders) == [*range(3500)]
     assert calls(server, "zscore") == pages
+
+
+@pytest.mark.parametrize("cursors", [[5], [1, 2, 3, 4, 5, 6, 7]])
+def test_listing_ends_if_scan_repeats_a_cursor(scripted, cursors):
+    replies = (b"*2\r\n+%d\r\n*0\r\n" % cursor for cursor in itertools.cycle(cursors))
+    server = scripted(lambda command: next(replies) if command.name == "SCAN" else None)
+    with pytest.raises(QuorumUnavailable, match="same cursor"):
+        Redlock([with_long_timeout(server).url]).locks()
+    assert len(server.named("SCAN")) < 20
+
+
+@pytest.mark.parametrize(
+    "filling", [b"+" * 300_000, pytest.param(b"_\r\n" * 2_200_000, marks=pytest.mark.slow)], ids=["line", "values"]
+)
+def test_endless_scan_reply_closes_connection(scripted, filling):
+    """Both are far below the limit in bytes."""
+    reply = b"*2\r\n+0\r\n*4000000000\r\n" + filling
+    server = scripted(lambda command: reply if command.name == "SCAN" else None)
+    with pytest.raises(QuorumUnavailable, match="connection closed"):
+        Redlock([f"{server.url}?socket_timeout=100"]).locks()
 
 
 def test_read_locks_are_listed_concurrently(scripted):
