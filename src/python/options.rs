@@ -8,7 +8,7 @@ use pyo3::types::{PyBool, PyDelta, PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
 use crate::lock_value::MAX_OWNER;
-use crate::python::arguments::{Object, duration, encode, short_repr, wrong_type};
+use crate::python::arguments::{MAX_BYTES, Object, duration, encode, short_repr, wrong_type};
 
 const NAMES: &str = "ttl, timeout, renew, min_hold, max_hold, fencing, owner, on_lost";
 
@@ -158,9 +158,9 @@ fn parse_owner(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
         return Err(wrong_type("owner", "a str", owner));
     }
     if owner.call_method0("isprintable")?.is_truthy()? {
-        let label = encode("owner", owner)?;
+        let label = encode("owner", owner, MAX_BYTES)?;
         if (1..=MAX_OWNER).contains(&label.len()) {
-            return Ok(label);
+            return Ok(label.into_owned());
         }
     }
     let expected = format!("1 to {MAX_OWNER} bytes of printable text");

@@ -22,11 +22,16 @@ pytestmark = pytest.mark.one_python
 URL = "redis://127.0.0.1:1"  # nothing connects to it
 PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text()
 LIMITS = {size: int(limit.replace(",", "")) for size, limit in re.findall(r"^\| (.+?) \| ([\d,]+)", PAGE, re.MULTILINE)}
+MIB = 1024 * 1024
 READERS = "Readers listed for one lock"
 
 
 def in_memory():
     return Redlock.from_url("memory://")
+
+
+def names_of_size(total):
+    return [bytes([start // MIB]) * min(MIB, total - start) for start in range(0, total, MIB)]
 
 
 def read_urls_file(size):
@@ -43,6 +48,7 @@ CALLS = {
     "Name of a mutex or read-write lock": lambda size: in_memory().rwlock("r" * size),
     "Name of a semaphore": lambda size: in_memory().semaphore("r" * size, 2),
     "Names in one mutex": lambda size: in_memory().mutex(list(range(size))),
+    "Size of the names in one mutex": lambda size: in_memory().mutex(names_of_size(size)),
     "Permits": lambda size: in_memory().semaphore("r", size),
     "`owner`": lambda size: in_memory().mutex("r", owner="o" * size),
     "`prefix`": lambda size: Redlock([URL], prefix="p" * size),
