@@ -18,6 +18,7 @@ from _pytest.faulthandler import fault_handler_stderr_fd_key
 
 ROOT = Path(__file__).parents[1]
 FAST_TESTS = "not (slow or timing or check)"  # the selection of `make test-python`
+NEVER_RERUN = ["from pytest-timeout", "OverlapError"]
 
 
 def _setup_message(missing: str) -> str:
@@ -111,12 +112,12 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the variants of a test for other event loops and other kinds of server as ``slow``.
 
-    Drop redundant variants. For `.ci/run`, rerun a failed ``timing`` test, unless it hung.
+    Drop redundant variants. For `.ci/run`, rerun a failed ``timing`` test, unless it hung or saw two holders.
     """
     items[:] = [item for item in items if not _is_redundant(item)]
     for item in items:
         if item.get_closest_marker("timing") and os.environ.get("REPEAT_TIMING"):
-            item.add_marker(pytest.mark.flaky(reruns=1, reruns_delay=2, rerun_except="from pytest-timeout"))
+            item.add_marker(pytest.mark.flaky(reruns=1, reruns_delay=2, rerun_except=NEVER_RERUN))
         if _uses_other_server(item) or _uses_other_loop(item):
             item.add_marker("slow")
 

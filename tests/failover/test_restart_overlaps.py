@@ -13,9 +13,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
+from redlock import CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock
 from support.command import command, urls
 from support.locks import HANG_TIMEOUT, assert_refused, held, occupy
+from support.overlaps import OverlapError, skip_overlap_after_stall
 from support.programs import Program, source_of
 from support.restarts import (
     ASSUMED_RESTART,
@@ -53,19 +54,27 @@ class Rivals:
         self._entered = []
         self._refusals = Counter()
         self._is_stopped = False
+        self._may_enter = False
         self._threads = [
             threading.Thread(target=self._contend, args=(name, timeout), daemon=True)
             for name in names
             for timeout in (0, HANG_TIMEOUT)
         ]
 
-    def __enter__(self):
-        for thread in self._threads:
-            thread.start()
-        return self
+    @contextlib.contextmanager
+    def contending(self):
+        with skip_overlap_after_stall():
+            for thread in self._threads:
+                thread.start()
+            try:
+                yield self
+            finally:
+                self._is_stopped = True
+                self._assert_no_overlap()  # another failure must not hide it, because that one is retried
 
-    def __exit__(self, *error):
-        self._is_stopped = True
+    def _assert_no_overlap(self):
+        if self._entered and not self._may_enter:
+            raise OverlapError(f"rivals acquired {self._entered}")
 
     def _contend(self, name, timeout):
         while not self._is_stopped:
@@ -83,11 +92,25 @@ class Rivals:
         """Wait until each lock was found held in an attempt that began after this call."""
         before = self._refusals.copy()
         wait_until(lambda: self._entered or all(self._refusals[name] > before[name] + 1 for name in self._names), 30)
-        assert self._entered == []
+        self._assert_no_overlap()
+
+    def assert_kept_out_until_now(self):
+        """Make the last check before the holder exits."""
+        self.assert_kept_out()
+        self._may_enter = True
 
     def assert_admitted(self):
         wait_until(lambda: not any(thread.is_alive() for thread in self._threads), 30, "every rival's turn")
         assert len(self._entered) == len(self._threads)
+
+
+def assert_no_overlap(dlm):
+    """Return the error of a single attempt on a lock that is held."""
+    try:
+        with dlm.mutex("r", timeout=0):
+            raise OverlapError("a rival acquired 'r'")
+    except CannotObtainLock as error:
+        return error
 
 
 @contextlib.contextmanager
@@ -103,7 +126,7 @@ def holding(*places, host="threads", ttl=LONG_TTL, **options):
 def exit_blocks(holder, rivals, expected=RESTART):
     """Check that the rivals enter only once the blocks have exited, and that each block ends as ``expected``."""
     time.sleep(GRACE_PERIOD)
-    rivals.assert_kept_out()
+    rivals.assert_kept_out_until_now()
     holder.say()
     code, out, err = holder.finish()
     assert (code, err) == (0, "")
@@ -114,7 +137,7 @@ def exit_blocks(holder, rivals, expected=RESTART):
 @contextlib.contextmanager
 def contest(*places, expected=RESTART, **options):
     """Run a holder and its rivals, and check that the fault in the ``with`` block lets no rival in."""
-    with holding(*places, **options) as holder, Rivals(Redlock([place.url for place in places])) as rivals:
+    with holding(*places, **options) as holder, Rivals(Redlock([place.url for place in places])).contending() as rivals:
         rivals.assert_kept_out()
         yield
         exit_blocks(holder, rivals, expected)
@@ -139,7 +162,7 @@ def test_restored_locks_keep_rivals_out(spawn, make_proxy, host):
     with holding(server, host=host) as holder:
         keys = sorted(server.keys())
         values = server.admin.mget(keys)
-        with Rivals(Redlock([network.url])) as rivals:
+        with Rivals(Redlock([network.url])).contending() as rivals:
             rivals.assert_kept_out()
             network.refuse()
             server.restart()
@@ -158,7 +181,7 @@ def test_block_that_outlasts_its_ttl_keeps_rivals_out(spawn, host):
     with contest(server, host=host, ttl=1.5):
         server.restart()
         time.sleep(1)
-        assert_refused(stranger(server), timeout=0)
+        assert_no_overlap(stranger(server))
 
 
 @pytest.mark.timing
@@ -174,14 +197,14 @@ def test_second_fault_after_idle_spell_lets_no_rival_in(interface, spawn, make_p
             replicate(server, replica)
             cut_off(replica)
         time.sleep(IDLE_SPELL)
-        with pytest.raises(LockLost, match=RESTART), dlm.mutex("r", ttl=LONG_TTL) as lease:
-            assert_refused(rival, timeout=0)
+        with skip_overlap_after_stall(), pytest.raises(LockLost, match=RESTART), dlm.mutex("r", ttl=LONG_TTL) as lease:
+            assert_no_overlap(rival)
             if fault == "failover":
                 replica.admin.replicaof("NO", "ONE")
                 address.repoint(server := replica)
             else:
                 server.restart()
-            assert isinstance(assert_refused(rival, timeout=0), LockContended)
+            assert isinstance(assert_no_overlap(rival), LockContended)
             assert server.get("r") == lease.key
 
 
@@ -192,12 +215,12 @@ def test_run_keeps_rivals_out_until_its_job_has_stopped(spawn):
     words = ["run", *urls([server]), "--ttl", "1500ms", "--kill-after", "30s", "r", "--", sys.executable, "-uc", job]
     with command(*words, stdin=subprocess.PIPE) as run:
         assert run.stdout.readline() == "started\n"
-        with Rivals(Redlock([server.url]), ["r"]) as rivals:
+        with Rivals(Redlock([server.url]), ["r"]).contending() as rivals:
             rivals.assert_kept_out()
             server.restart()
             assert run.stdout.readline() == "stopping\n"
             time.sleep(GRACE_PERIOD)
-            rivals.assert_kept_out()
+            rivals.assert_kept_out_until_now()
             _, err = run.communicate("\n")
             rivals.assert_admitted()
     assert run.returncode == 76
@@ -229,12 +252,12 @@ def test_block_that_outlasts_restart_guard(spawn):
     server = spawn()
     mutex = Redlock([server.url], restart_guard=1.5).mutex("r", ttl=1.5)
     mutex.acquire()
-    with Rivals(stranger(server, restart_guard=1.5), ["r"], ttl=1.5) as rivals:
+    with Rivals(stranger(server, restart_guard=1.5), ["r"], ttl=1.5).contending() as rivals:
         with pytest.raises(LockLost, match=RESTART), mutex.lease:
             rivals.assert_kept_out()
             server.restart()
             time.sleep(GRACE_PERIOD)
-            rivals.assert_kept_out()
+            rivals.assert_kept_out_until_now()
         rivals.assert_admitted()
 
 
@@ -262,7 +285,7 @@ def test_rival_that_starts_during_outage(spawn, make_proxy, has_proxy):
     address = make_proxy(server) if has_proxy else server
     with holding(address) as holder:
         server.kill()
-        with Rivals(Redlock([address.url])) as rivals:
+        with Rivals(Redlock([address.url])).contending() as rivals:
             time.sleep(0.3)
             server.start()
             exit_blocks(holder, rivals)

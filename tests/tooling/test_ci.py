@@ -25,7 +25,18 @@ def test_bad(): assert False
 def test_flaky(number, request): assert request.node.execution_count == 2
 """
 FAIL_ONCE = """
-import pytest
+import ctypes, pytest
+from support.overlaps import OverlapError, skip_overlap_after_stall
+
+@pytest.mark.timing
+def test_overlap(request):
+    if request.node.execution_count == 1: raise OverlapError
+
+@pytest.mark.timing
+def test_overlap_after_stall():
+    with skip_overlap_after_stall():
+        ctypes.PyDLL(None).sleep(1)  # keeps the GIL
+        raise OverlapError
 
 @pytest.mark.timing
 def test_duration(request): assert request.node.execution_count == 2
@@ -95,12 +106,14 @@ def ci_run(folder, command):
     return subprocess.run([folder / ".ci/run"], env=env, capture_output=True, text=True, check=False).stdout
 
 
-def test_ci_reruns_only_timing_tests(tmp_path):
+def test_ci_reruns_only_timing_tests_without_overlap(tmp_path):
     (tmp_path / "test_it.py").write_text(FAIL_ONCE)
     command = f'"{sys.executable}" -m pytest -c "{CI.parent}/pyproject.toml" --rootdir=. -p conftest test_it.py'
     output = ci_run(tmp_path, command)
     assert "FAILED test_it.py::test_exclusion" in output
-    assert "1 failed, 1 passed, 1 rerun" in output
+    assert "FAILED test_it.py::test_overlap " in output
+    assert "the machine was too slow for this test" in output
+    assert "2 failed, 1 passed, 1 skipped, 1 rerun" in output
 
 
 @pytest.mark.parametrize("require", [require_modules, require_program])
