@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from support.background import free_port
-from support.postgres import Postgres
 from support.servers import Server, ServerKind
 
 if TYPE_CHECKING:
@@ -85,6 +84,8 @@ def deploy(
 
         started = []
         if libraries[0].adapter == "postgres":
+            from support.postgres import Postgres  # noqa: PLC0415 - only this peer needs the `check` group
+
             url, ports = "postgresql://postgres@127.0.0.1:{}/postgres", [free_port()]
             stack.callback(
                 Postgres("-c", "listen_addresses=127.0.0.1", "-c", "max_connections=600", port=ports[0]).stop
