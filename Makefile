@@ -55,8 +55,9 @@ demo: .venv/.engine ## run a 20-second demo on five real servers, killing one an
 demo-picture: release # regenerate docs/img/demo.svg from a real run
 	$(RELEASE)/python docs/scripts/demo.py
 
+# `.ci/run` sets CHECK_FOLLOWS, because `make check` runs the same dialogs and a longer simulation.
 test: $(TESTABLE) ## run the Rust tests, a short simulation, and the Python tests against real servers
-	@.ci/total 'test-python | test-rust test-dialogs'
+	@.ci/total 'test-python | test-rust $(if $(CHECK_FOLLOWS),,test-short-simulation test-dialogs)'
 
 check: dev ## run linters, type checks, and slow and timing tests; test docs, recipes, mutants, other Pythons, dependents
 	@.ci/total '$(LINT_STEPS)' '$(PYTHON_STEPS) | $(RUST_STEPS)' '$(TIMING_STEPS)'
@@ -121,7 +122,7 @@ clean: ## remove all build artifacts and virtual environments
 # ---- individual steps of `test` and `check` ----
 
 LINT_STEPS := lint-python lint-words lint-actions check-groups | lint-rust
-PYTHON_STEPS := test-slow release test-matrix test-recipes test-oldest-redis-py test-redis-py-7 test-dependents
+PYTHON_STEPS := test-slow-debug release test-matrix test-recipes test-oldest-redis-py test-redis-py-7 test-dependents
 RUST_STEPS := test-schedules test-replies test-model test-simulation test-mutants test-script-model \
 	$(if $(OLDEST_RUST),check-oldest-rust)
 # These need an idle machine.
@@ -161,8 +162,11 @@ SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev \
 mutants: | .venv/bin/python
 	$(BIN)/python tests/simulation/mutate.py
 
-test-rust: | rust # run the unit tests and a short simulation
-	SEEDS=100 STEADY_SEEDS=2 $(SHORT_TESTS) --lib --test simulation -- --skip broken_assumptions --skip replays --skip large_runs
+test-rust: | rust # run the unit tests
+	$(SHORT_TESTS) --lib
+
+test-short-simulation: | rust # run a short simulation
+	SEEDS=100 STEADY_SEEDS=2 $(SHORT_TESTS) --test simulation -- --skip broken_assumptions --skip replays --skip large_runs
 
 test-dialogs: | rust # check the exact commands that the engine sends
 	$(SHORT_TESTS) --test replies_prop -- replies::
@@ -227,6 +231,11 @@ test-python: $(TESTABLE) .venv/.bytecode # run the fast Python tests
 test-slow: $(TESTABLE) # run the slow tests, including the variants for other event loops and servers
 	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (timing or check)'
 
+# `test-matrix` runs all slow tests on the oldest Python, so these are the ones that can behave differently on another.
+test-slow-debug: $(TESTABLE) # run the slow tests that `make check` needs on the debug build
+	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (timing or check or one_python)' \
+		-k 'not (valkey91 or (uvloop and not test_asyncio_))'
+
 test-timing: $(TESTABLE) release # run the tests that depend on real durations; needs an idle machine
 	$(RELEASE)/python -m pytest $(PARALLEL) -m timing
 
@@ -239,12 +248,13 @@ test-timing-dependents: $(TESTABLE) $(WHEEL) # run the timing tests of packages 
 test-recipes: $(TESTABLE) $(UWSGI) docs-site release # test the docs examples and wheel contents, and run the largest tests
 	$(RELEASE)/python -m pytest $(PARALLEL) -m 'check and not timing'
 
-test-matrix: $(TESTABLE) $(WHEEL) # test on other Python versions
+test-matrix: $(TESTABLE) $(WHEEL) # run `test-wheel` on the oldest Python, and some tests on the newest
 	.ci/matrix untimed $(PARALLEL)
 
-test-wheel: .venvs/redlock-py/.installed # run the Python tests against the release wheel in dist/
-	$(UV) venv --quiet --clear --python $(BIN)/python .venvs/wheel
-	$(INSTALL) --python .venvs/wheel --group test dist/*.whl
+# This gates a release. The environment has only the wheel and the `test` group.
+test-wheel: .venvs/redlock-py/.installed # run the Python tests against the wheel in DIST (default: dist)
+	$(UV) venv --quiet --clear --python $(or $(WHEEL_PYTHON),$(BIN)/python) .venvs/wheel
+	$(INSTALL) --python .venvs/wheel --group test $(or $(DIST),dist)/*.whl
 	.venvs/wheel/bin/python -m pytest $(PARALLEL) -m 'not (timing or check)'
 
 test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py against our wheel; needs PyPI
