@@ -134,3 +134,24 @@ def test_decorator_rejects_lazy_result(servers, function):
         with pytest.raises(TypeError, match="after the lock is released"):
             call()
     nothing_left(servers)
+
+
+# -- tasks of queues; `test_queue_tasks.py` has the real ones ----------------------------------------------------------
+
+
+@pytest.mark.parametrize("make", [manager, amanager])
+def test_decorator_rejects_task_of_queue(servers, make):
+    actor = type("Actor", (), {"__module__": "dramatiq.actor", "__call__": coroutine})
+    task = type("CustomActor", (actor,), {})()
+    for each in (task, functools.wraps(task)(lambda: None)):
+        with pytest.raises(TypeError, match=r"Dramatiq task.* below the task's decorator"):
+            make(servers).mutex("r")(each)
+
+
+def test_decorator_accepts_function_that_wraps_itself(servers):
+    def job():
+        return dlm.locked("r")
+
+    dlm = manager(servers)
+    job.__wrapped__ = job
+    assert dlm.mutex("r")(job)()

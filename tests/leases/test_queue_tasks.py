@@ -1,0 +1,197 @@
+"""A lock's decorator goes below a queue's task decorator, because a worker runs the function that was registered."""
+
+import asyncio
+import contextlib
+import functools
+from collections.abc import Callable
+from typing import NamedTuple
+from unittest import mock
+
+import pytest
+import redis
+
+from support.locks import amanager, manager
+from support.tools import require_modules
+
+with contextlib.suppress(ModuleNotFoundError):  # reported by `_packages`
+    import celery
+    import dramatiq
+    import huey
+    import procrastinate.testing
+    import rq.decorators
+    import taskiq
+    from dramatiq.brokers.stub import StubBroker
+
+pytestmark = pytest.mark.check
+
+WRONG_ORDER = r"workers would run it without the lock.* below the task's decorator.* with block"
+
+
+@pytest.fixture(autouse=True)
+def _packages():
+    require_modules("celery", "dramatiq", "huey", "procrastinate", "rq", "taskiq")
+
+
+class Queue(NamedTuple):
+    """A queue's task decorator, and a function that makes its worker run a task once."""
+
+    task: Callable
+    run: Callable
+    is_async: bool = False
+
+
+def celery_queue(**options):
+    app = celery.Celery(set_as_current=False)
+    return Queue(app.task(name="job", shared=False, **options), lambda _: app.tasks["job"].apply(throw=True))
+
+
+def celery_shared_queue():
+    """A shared task is added to every later app, so it has a name of its own."""
+    app = functools.partial(celery.Celery, set_as_current=False)
+    name = f"shared-{celery.uuid()}"
+    return Queue(celery.shared_task(name=name), lambda _: app().tasks[name].apply(throw=True))
+
+
+def dramatiq_queue():
+    broker = StubBroker()
+
+    def run(_):
+        broker.get_actor("job").send()
+        worker = dramatiq.Worker(broker, worker_threads=1, worker_timeout=10)
+        worker.start()
+        try:
+            broker.join("default")
+        finally:
+            worker.stop()
+
+    return Queue(dramatiq.actor(broker=broker, actor_name="job", max_retries=0), run)
+
+
+def huey_queue(*, is_periodic=False):
+    app = huey.MemoryHuey()
+
+    def run(task):
+        task()
+        app.execute(app.dequeue())
+
+    return Queue(app.periodic_task(huey.crontab()) if is_periodic else app.task(), run)
+
+
+def taskiq_queue():
+    broker = taskiq.InMemoryBroker(await_inplace=True)
+    return Queue(broker.task(task_name="job"), lambda task: asyncio.run(task.kiq()), is_async=True)
+
+
+def procrastinate_queue():
+    app = procrastinate.App(connector=procrastinate.testing.InMemoryConnector())
+
+    async def run(task):
+        await task.defer_async()
+        await app.run_worker_async(wait=False, install_signal_handlers=False, listen_notify=False)
+
+    return Queue(app.task(name="job"), lambda task: asyncio.run(run(task)), is_async=True)
+
+
+QUEUES = {
+    "celery": celery_queue,
+    "celery, not lazy": functools.partial(celery_queue, lazy=False),
+    "celery, shared": celery_shared_queue,
+    "dramatiq": dramatiq_queue,
+    "huey": huey_queue,
+    "huey, periodic": functools.partial(huey_queue, is_periodic=True),
+    "taskiq": taskiq_queue,
+    "procrastinate": procrastinate_queue,
+}
+
+
+def report_lock(url):
+    """Record on the server whether the lock is held. RQ imports this function by name."""
+    with redis.Redis.from_url(url) as client:
+        client.rpush("was_locked", client.exists("r"))
+
+
+def job_for(server, *, is_async=False):
+    def job():
+        report_lock(server.url)
+
+    async def async_job():
+        job()
+
+    return async_job if is_async else job
+
+
+def runs(server):
+    """Return whether the lock was held, for each run of the job."""
+    return [each == b"1" for each in server.admin.lrange("was_locked", 0, -1)]
+
+
+def traced(function):
+    return functools.wraps(function)(lambda: function())  # noqa: PLW0108 - another layer
+
+
+@pytest.mark.parametrize("make", [manager, amanager])
+@pytest.mark.parametrize("name", QUEUES)
+def test_lock_above_task_is_rejected(masters, name, make):
+    (server,) = masters(1)
+    queue, dlm = QUEUES[name](), make([server])
+    task = queue.task(job_for(server, is_async=queue.is_async))
+    decorators = [dlm.mutex("r"), dlm.mutex("r", per=str), dlm.semaphore("r", 2), dlm.skip_if_locked("r")]
+    for decorator in (*decorators, dlm.rwlock("r").read, dlm.rwlock("r").write):
+        for function in (task, traced(task), traced(traced(task))):
+            with pytest.raises(TypeError, match=f"(?i){name.partition(',')[0]} task.*{WRONG_ORDER}"):
+                decorator(function)
+
+
+def test_lock_above_class_based_actor_is_rejected(masters):
+    class Job(dramatiq.GenericActor):
+        class Meta:
+            broker = StubBroker()
+
+    with pytest.raises(TypeError, match=WRONG_ORDER):
+        manager(masters(1)).mutex("r")(Job)
+
+
+def test_rejection_does_not_finalize_celery_app(masters):
+    app = celery.Celery(set_as_current=False, autofinalize=False)
+    with pytest.raises(TypeError, match=WRONG_ORDER):
+        manager(masters(1)).mutex("r")(app.task(shared=False)(report_lock))
+
+
+@pytest.mark.parametrize("name", QUEUES)
+def test_worker_holds_lock_below_task(masters, name):
+    (server,) = masters(1)
+    queue = QUEUES[name]()
+    dlm = (amanager if queue.is_async else manager)([server])
+    queue.run(queue.task(dlm.skip_if_locked("r")(job_for(server, is_async=queue.is_async))))
+    assert runs(server) == [True]
+
+
+@pytest.mark.parametrize("is_lock_above", [False, True])
+def test_rq_worker_holds_lock_in_either_order(masters, monkeypatch, is_lock_above):
+    (server,) = masters(1)
+    queue = rq.Queue(connection=server.client())
+    lock, job = manager([server]).mutex("r"), rq.decorators.job(queue, connection=queue.connection)
+    bare = functools.wraps(report_lock)(lambda url, report=report_lock: report(url))  # `job` modifies its function
+    decorated = lock(job(bare)) if is_lock_above else job(lock(bare))
+    monkeypatch.setitem(globals(), "report_lock", decorated)
+    decorated.enqueue(server.url)
+    rq.SimpleWorker([queue], connection=queue.connection).work(burst=True)
+    assert runs(server) == [True]
+
+
+def test_other_callables_hold_lock(masters):
+    (server,) = masters(1)
+    job = job_for(server)
+    task = celery_queue().task(job)
+
+    class Task:
+        """Like a Prefect task, has `apply_async` and wraps a function, but is run by calling it."""
+
+        __module__ = "prefect.tasks"
+        __wrapped__ = fn = apply_async = __call__ = staticmethod(job)
+
+    mocks = [mock.Mock(side_effect=job), mock.Mock(celery.Task, side_effect=job, __name__="job")]
+    accepted = [task.s(), task.run, task.apply, Task(), *mocks]
+    for function in accepted:
+        manager([server]).mutex("r")(function)()
+    assert runs(server) == [True] * len(accepted)
