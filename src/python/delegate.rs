@@ -22,7 +22,7 @@ use pyo3::types::{PyBool, PyBytes, PyList, PyString};
 use redis::{Cmd, Value};
 use tokio::sync::oneshot;
 
-use crate::error::Error;
+use crate::error::{Error, ReplyError};
 use crate::master::delegate::Delegate;
 use crate::python::client_command::{ClientCommand, Effect, LockId};
 use crate::runtime::lock;
@@ -267,6 +267,7 @@ fn to_error(exception: &Bound<'_, PyAny>) -> Error {
     // redis-py strips the error code from these messages and raises a specific exception class instead.
     match class.as_str() {
         "AuthenticationError" | "NoPermissionError" => Error::Denied(error.to_string().into()),
+        "DataError" => Error::Reply(ReplyError::Unencodable(error.to_string().into())),
         _ if text.contains("CERTIFICATE") => Error::Denied(error.to_string().into()),
         "ReadOnlyError" => Error::reply(&format_args!("READONLY {error}")),
         "MovedError" => Error::reply(&format_args!("MOVED {error}")),
