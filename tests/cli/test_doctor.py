@@ -239,6 +239,20 @@ def test_missing_acl_commands_fail_test_lock(spawn, doctor):
     }
 
 
+@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
+@pytest.mark.parametrize("rule, db, remedy", [("db=3", 0, "db="), ("db=3", 2, "db="), ("-select", 3, "+select")])
+def test_forbidden_database_is_the_only_finding(spawn, run, doctor, rule, db, remedy):
+    server = spawn("--user", "app", "on", ">pw", "~*", "+@all", rule)
+    url = f"redis://app:pw@127.0.0.1:{server.port}" + (f"/{db}" if db else "")
+    assert doctor(url) == (2, [("connectivity", "error", f"127.0.0.1:{server.port}/{db}")])
+    report = run("doctor", url)[1]
+    assert "the user may not use this database" in report
+    assert remedy in report
+
+    server.admin.execute_command("ACL SETUSER", "app", "+select", f"db={db}")
+    assert doctor(url) == (0, [])
+
+
 def test_user_without_info_gets_only_true_statements(spawn, run, doctor):
     server = spawn("--user", "app", "on", ">pw", "~*", "+@all", "-info")
     url = f"redis://app:pw@127.0.0.1:{server.port}"

@@ -14,7 +14,7 @@ import pytest
 from redlock import QuorumUnavailable, Redlock
 from support.locks import HANG_TIMEOUT, TTL, nothing_left
 from support.scripted import NIL, OK, DelayedReply
-from support.servers import wait_until
+from support.servers import ServerKind, wait_until
 
 pytestmark = pytest.mark.one_python
 
@@ -218,3 +218,15 @@ def test_disabled_auth_fails_fast_without_leaking_password(assert_rejected, spaw
     servers = [spawn("--rename-command", "AUTH", "") for _ in range(2)]
     urls = [f"redis://:canary@{each.host}:{each.port}?protocol=2" for each in servers]
     assert_rejected(servers, urls, "password")
+
+
+@pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
+@pytest.mark.parametrize("path, db", [("", 0), ("/2", 2)])
+def test_forbidden_database_is_named_as_the_cause(interface, spawn, path, db):
+    server = spawn("--user", "app", "on", ">canary", "~*", "+@all", "db=3")
+    url = f"redis://app:canary@{server.host}:{server.port}"
+    with pytest.raises(QuorumUnavailable, match=f"/{db}: the user may not use this database; ") as caught:
+        start(interface.redlock([url + path]).mutex("r").acquire).result(HANG_TIMEOUT)
+    assert "+eval" not in str(caught.value)
+    with interface.redlock([f"{url}/3"]).mutex("r") as lease:
+        assert lease.owned()
