@@ -62,6 +62,11 @@ def test_sentinel_password_fails_immediately(masters):
         Redlock.from_url(url, sentinel_password=SecretStr(CANARY)).mutex("r").acquire()
 
 
+def test_guard_names_the_type():
+    with pytest.raises(ValueError, match="unsupported credential type SecretStr"):
+        Redlock.from_url("redis://127.0.0.1:1", password=SecretStr(CANARY), restart_guard=True)
+
+
 def test_minority_is_logged_once(interface, servers, caplog):
     caplog.set_level(logging.INFO)
     broken = {"host": servers[0].host, "port": servers[0].port, "password": SecretStr(CANARY)}

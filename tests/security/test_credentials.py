@@ -136,7 +136,7 @@ def test_asyncio_manager_calls_provider(three, timed):
         (SystemExit("canary"), "the credential provider raised SystemExit"),
         ((), "the credential provider raised ValueError"),
         (None, "the credential provider raised TypeError"),
-        ((USER, ["canary"]), "the credential provider raised NotNativeError"),
+        ((USER, ["canary"]), "the credential provider returned an unsupported credential type list"),
         ((USER, "canary"), "authentication failed"),
     ],
 )

@@ -322,6 +322,8 @@ def _fetch_login(get_login: Callable[[], Any], report: Callable[[str | None, str
         if len(login) == 1:  # only a password
             login = (None, *login)
         username, password = map(_setting_as_text, login)
+    except NotNativeError as error:
+        report(None, None, f"the credential provider returned an {error}")
     except BaseException as error:  # noqa: BLE001 - nothing else in this thread would handle it
         report(None, None, f"the credential provider raised {type(error).__qualname__}")
     else:
