@@ -1,7 +1,8 @@
 """A lock's decorator goes below a queue's task decorator, because a worker runs the function that was registered."""
 
+# ruff: noqa: PLC0415 - importing the queues on collection would slow down `make test`
+
 import asyncio
-import contextlib
 import functools
 from collections.abc import Callable
 from typing import NamedTuple
@@ -12,15 +13,6 @@ import redis
 
 from support.locks import amanager, manager
 from support.tools import require_modules
-
-with contextlib.suppress(ModuleNotFoundError):  # reported by `_packages`
-    import celery
-    import dramatiq
-    import huey
-    import procrastinate.testing
-    import rq.decorators
-    import taskiq
-    from dramatiq.brokers.stub import StubBroker
 
 pytestmark = pytest.mark.check
 
@@ -41,18 +33,25 @@ class Queue(NamedTuple):
 
 
 def celery_queue(**options):
+    import celery
+
     app = celery.Celery(set_as_current=False)
     return Queue(app.task(name="job", shared=False, **options), lambda _: app.tasks["job"].apply(throw=True))
 
 
 def celery_shared_queue():
     """A shared task is added to every later app, so it has a name of its own."""
+    import celery
+
     app = functools.partial(celery.Celery, set_as_current=False)
     name = f"shared-{celery.uuid()}"
     return Queue(celery.shared_task(name=name), lambda _: app().tasks[name].apply(throw=True))
 
 
 def dramatiq_queue():
+    import dramatiq
+    from dramatiq.brokers.stub import StubBroker
+
     broker = StubBroker()
 
     def run(_):
@@ -68,6 +67,8 @@ def dramatiq_queue():
 
 
 def huey_queue(*, is_periodic=False):
+    import huey
+
     app = huey.MemoryHuey()
 
     def run(task):
@@ -78,11 +79,15 @@ def huey_queue(*, is_periodic=False):
 
 
 def taskiq_queue():
+    import taskiq
+
     broker = taskiq.InMemoryBroker(await_inplace=True)
     return Queue(broker.task(task_name="job"), lambda task: asyncio.run(task.kiq()), is_async=True)
 
 
 def procrastinate_queue():
+    import procrastinate.testing
+
     app = procrastinate.App(connector=procrastinate.testing.InMemoryConnector())
 
     async def run(task):
@@ -143,6 +148,9 @@ def test_lock_above_task_is_rejected(masters, name, make):
 
 
 def test_lock_above_class_based_actor_is_rejected(masters):
+    import dramatiq
+    from dramatiq.brokers.stub import StubBroker
+
     class Job(dramatiq.GenericActor):
         class Meta:
             broker = StubBroker()
@@ -152,6 +160,8 @@ def test_lock_above_class_based_actor_is_rejected(masters):
 
 
 def test_rejection_does_not_finalize_celery_app(masters):
+    import celery
+
     app = celery.Celery(set_as_current=False, autofinalize=False)
     with pytest.raises(TypeError, match=WRONG_ORDER):
         manager(masters(1)).mutex("r")(app.task(shared=False)(report_lock))
@@ -168,6 +178,8 @@ def test_worker_holds_lock_below_task(masters, name):
 
 @pytest.mark.parametrize("is_lock_above", [False, True])
 def test_rq_worker_holds_lock_in_either_order(masters, monkeypatch, is_lock_above):
+    import rq.decorators
+
     (server,) = masters(1)
     queue = rq.Queue(connection=server.client())
     lock, job = manager([server]).mutex("r"), rq.decorators.job(queue, connection=queue.connection)
@@ -175,11 +187,14 @@ def test_rq_worker_holds_lock_in_either_order(masters, monkeypatch, is_lock_abov
     decorated = lock(job(bare)) if is_lock_above else job(lock(bare))
     monkeypatch.setitem(globals(), "report_lock", decorated)
     decorated.enqueue(server.url)
-    rq.SimpleWorker([queue], connection=queue.connection).work(burst=True)
+    (queued,) = queue.jobs
+    queued.perform()  # as a worker does, but stopping one can take a minute
     assert runs(server) == [True]
 
 
 def test_other_callables_hold_lock(masters):
+    import celery
+
     (server,) = masters(1)
     job = job_for(server)
     task = celery_queue().task(job)

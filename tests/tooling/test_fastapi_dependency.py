@@ -1,17 +1,14 @@
 """The dependency in the FastAPI guide releases its lock before the response, as it does only with its `scope`."""
 
+# ruff: noqa: PLC0415 - `make test` collects this file without the `check` group
+
 import asyncio
-import contextlib
 from pathlib import Path
 
 import pytest
 
 from support.pages import blocks
 from support.tools import require_modules
-
-with contextlib.suppress(ModuleNotFoundError):  # reported by `recipe`
-    import httpx
-    from fastapi import BackgroundTasks
 
 pytestmark = pytest.mark.check
 
@@ -42,6 +39,8 @@ def recipe(server, has_scope, monkeypatch):
 
 def post(recipe, path):
     """Return the status of one request, after its background tasks have finished."""
+    import httpx
+
     transport = httpx.ASGITransport(recipe["app"], raise_app_exceptions=False)
     response = asyncio.run(transport.handle_async_request(httpx.Request("POST", f"http://localhost{path}")))
     return response.status_code
@@ -58,6 +57,8 @@ def test_lost_lock_fails_the_request(recipe, server, has_scope):
 
 
 def test_background_task_does_not_keep_the_next_request_out(recipe, has_scope):
+    from fastapi import BackgroundTasks
+
     statuses = []
 
     async def send(_):
