@@ -20,6 +20,7 @@ import redis
 
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core import reads
+from redlock._core.lease import _DEADLOCK_WARNINGS
 from redlock._redlock import SHARED_MARKER, SHARED_SCRIPT
 from redlock.testing import MemoryServers
 from support.clients import CustomClient
@@ -672,12 +673,11 @@ def test_possible_deadlock_with_reader_is_logged(client, pool, caplog, monkeypat
     """FastAPI runs a plain dependency and its handler as two callers, so the library cannot see the nesting."""
     monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 0.1)
     monkeypatch.setattr("redlock._core.registry.CHECK_INTERVAL", 0.05)  # the interval between checks
-    lock = client().rwlock("r", timeout=10)
+    _DEADLOCK_WARNINGS.clear()
+    lock = client().rwlock("r")
     with lock.read:
         if side == "read":
-            with monkeypatch.context() as patch:  # as if the writer were in another process
-                patch.setattr("redlock._core.registry.Registry.watch_for_deadlock", lambda *_: None)
-                waiting_writer(pool, client)
+            waiting_writer(pool, client)  # has a timeout, so it is not reported itself
         handler = pool.submit(getattr(lock, side)(lambda: "done"))
         wait_until(lambda: "deadlock" in caplog.text)
     assert handler.result() == "done"
