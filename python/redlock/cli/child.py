@@ -10,20 +10,24 @@ import signal
 import subprocess
 import time
 from math import inf
+from typing import Literal
 
 from redlock.cli.group import POLL_INTERVAL, signal_group, terminate
-from redlock.cli.signals import available_signals
+from redlock.cli.signals import TERMINATING, available_signals
 from redlock.cli.terminal import InterruptListener, Terminal
 
 # Signals that Python or `Terminal` ignores. Their default handling is restored in the child.
 _RESTORED = available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
 _INTERRUPTS = available_signals("SIGINT", "SIGQUIT")
+_STOP_REQUESTS = (*_INTERRUPTS, signal.SIGTERM)
 # Signals that a script can die of while it obeys an interrupt: its trap may run `kill 0`.
 _INTERRUPT_EFFECTS = (*_INTERRUPTS, signal.SIGTERM)
 _BACKGROUND_IO_STOPS = available_signals("SIGTTIN", "SIGTTOU")  # stop a background process that uses the terminal
 _JOB_CONTROL_STOPS = (*available_signals("SIGTSTP"), *_BACKGROUND_IO_STOPS)
 
 _PR_SET_CHILD_SUBREAPER = 36  # from <linux/prctl.h>
+
+Recipient = Literal["group", "command"]
 
 
 class Ending(enum.Enum):
@@ -37,6 +41,8 @@ class Ending(enum.Enum):
     """Of SIGPIPE after an interrupt. Its trap may not have told the background processes, which ignore interrupts."""
     CRASHED = enum.auto()
     """Through any other signal, or with exit code 137. Nothing has told the other processes, or will."""
+    AFTER_RELOAD = enum.auto()
+    """After a reload signal that only the child got. That may have ended it, while its workers know nothing."""
 
 
 class Child:
@@ -48,22 +54,26 @@ class Child:
             itself too, by calling :meth:`suspend_parent` before :meth:`resume`.
         exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
         ending: how the child exited. Set together with ``exit_code``.
+        forward_to: who gets terminating signals while the child runs. A second SIGTERM goes to the group regardless.
 
     Args:
         argv: the program and its arguments.
         environment: the child's environment variables.
         terminal: the terminal that the child may use.
+        forward_to: the value of ``--forward-to``.
 
     Raises:
         OSError: the program cannot be started.
     """
 
-    def __init__(self, argv: list[str], environment: dict[str, str], terminal: Terminal) -> None:
+    def __init__(self, argv: list[str], environment: dict[str, str], terminal: Terminal, forward_to: Recipient) -> None:
         self._terminal = terminal
+        self.forward_to: Recipient = forward_to
         self.is_stopped: bool = False
         self.exit_code: int | None = None
         self.ending: Ending | None = None
-        self._group_signals: set[int] = set()  # the signals that others sent to the whole group
+        self._group_signals: set[int] = set()  # the terminal's and the forwarded signals that the whole group got
+        self._command_signals: set[int] = set()  # those that only the child got
         self._listener: InterruptListener | None = None
         # On Linux, adopt the child's orphans. If init did not reap them, the group would never be empty.
         with contextlib.suppress(ImportError, OSError, AttributeError):
@@ -107,15 +117,30 @@ class Child:
         return True
 
     def forward_signal(self, number: int) -> None:
-        """Forward a signal received by this process to the child's process group."""
+        """Forward a signal received by this process to the child, or to its process group."""
         if number == signal.SIGTSTP:
             self.send_signal(signal.SIGSTOP)  # SIGTSTP has no effect in a session without a terminal
             self.is_stopped = True
         elif number == signal.SIGINT and self.exit_code is not None:
             terminate(self.group, inf)  # a second Ctrl-C: a script's background processes ignore SIGINT
+        elif self._is_for_command_alone(number):
+            self._command_signals.add(number)
+            with contextlib.suppress(PermissionError, ProcessLookupError):  # as in `signal_group`
+                os.kill(self.group, number)
         elif number != signal.SIGCHLD:
             self._group_signals.add(number)
             self.send_signal(number)
+
+    def _is_for_command_alone(self, number: int) -> bool:
+        is_second_sigterm = number == signal.SIGTERM and number in self._command_signals
+        is_spared = self.forward_to == "command" and self.exit_code is None
+        return is_spared and number in TERMINATING and not is_second_sigterm
+
+    def terminate(self, grace: float) -> None:
+        """Send SIGTERM as if it were forwarded, unless SIGKILL follows after a ``grace`` of 0 seconds."""
+        if grace > 0:
+            self.forward_signal(signal.SIGTERM)
+            self.send_signal(signal.SIGCONT)  # the group may be stopped
 
     def reap(self) -> None:
         """Collect the status of exited and stopped children, including adopted orphans."""
@@ -130,7 +155,14 @@ class Child:
                     self.exit_code = os.waitstatus_to_exitcode(status)
                     self._terminal.reclaim(self.group)
                     self.stop_listening()
-                    self.ending = _classify_exit(self.exit_code, self._group_signals)
+                    self._pass_on_stop_request()
+                    self.ending = _classify_exit(self.exit_code, self._group_signals, self._command_signals)
+
+    def _pass_on_stop_request(self) -> None:
+        """Terminate the rest of the group if stopping it was left to the child, which has now exited."""
+        was_asked = not (self._command_signals | self._group_signals).isdisjoint(_STOP_REQUESTS)
+        if self.forward_to == "command" and was_asked and signal.SIGTERM not in self._group_signals:
+            self.terminate(inf)
 
     def _handle_stop(self, number: int) -> None:
         # `fg` gives the terminal to this process without sending a signal if the job is already running, so hand the
@@ -161,7 +193,7 @@ class Child:
         self.send_signal(signal.SIGCONT)
 
 
-def _classify_exit(code: int, group_signals: set[int]) -> Ending:
+def _classify_exit(code: int, group_signals: set[int], command_signals: set[int]) -> Ending:
     """Return how a child exited. If it succeeds or dies of an unrelated signal, it has survived any interrupt."""
     was_interrupted = not group_signals.isdisjoint(_INTERRUPTS)
     has_obeyed_interrupt = was_interrupted and (code > 0 or -code in _INTERRUPT_EFFECTS)
@@ -173,7 +205,7 @@ def _classify_exit(code: int, group_signals: set[int]) -> Ending:
     has_obeyed_hangup = signal.SIGHUP in group_signals and code != 0
     if was_killed or has_obeyed_hangup:
         return Ending.CRASHED
-    return Ending.FINISHED
+    return Ending.AFTER_RELOAD if command_signals else Ending.FINISHED
 
 
 def _spawn(argv: list[str], environment: dict[str, str], terminal: Terminal) -> int:

@@ -73,11 +73,15 @@ def _find_usage_error(options: argparse.Namespace) -> str | None:
         return "run requires POSIX process groups, so it works only on Linux, macOS and WSL"
     if options.urls_file == servers.STDIN:
         return "--urls-file=- cannot be used with run, because COMMAND inherits standard input"
-    if options.shared and (options.permits > 1 or options.fencing or options.min_hold is not None):
+    if options.shared and (_permit_count(options) > 1 or options.fencing or options.min_hold is not None):
         return "--shared cannot be combined with --permits, --fencing or --min-hold"
     if options.min_hold is not None and options.max_hold is not None and options.min_hold > options.max_hold:
         return f"--min-hold must be at most --max-hold ({options.max_hold:.15g}s), not {options.min_hold:.15g}s"
     return None
+
+
+def _permit_count(options: argparse.Namespace) -> int:
+    return int(options.permits or 1)
 
 
 def _reload_signals() -> list[int]:
@@ -120,7 +124,7 @@ def _acquire_within(
         "fencing": options.fencing,
         "owner": options.owner,
     }
-    if options.permits > 1:
+    if _permit_count(options) > 1:
         return _acquire_permit(manager.semaphore(name, options.permits, **lock_options))
     has_custom_client = bool(manager._redlock_route().server_set.delegated)
     if options.shared:
@@ -153,26 +157,31 @@ def _acquire_permit(semaphore: Semaphore) -> Lease:
 
 
 def _describe_conflict(manager: Redlock, options: argparse.Namespace, *, show_holder: bool = False) -> str:
-    """Describe the lock's holder.
+    """Describe what keeps this process out.
 
     Redis is only queried with ``show_holder`` or inside another ``redlock run``, because a slow server would delay the
     start of the wait.
     """
     enclosing_digests = os.environ.get("REDLOCK_HOLDERS", "").split()
+    summary = "the lock has an active or waiting writer" if options.shared else CONTENDED
     if not enclosing_digests and not show_holder:
-        return CONTENDED
+        return summary
     try:
         status = manager.status(servers.lock_name(options))
     except QuorumUnavailable:
-        return CONTENDED
+        return summary
 
-    holders = status.holders if status else ()
-    if any(holder.digest in enclosing_digests for holder in holders):
+    holders = [each for each in (status.holders if status else ()) if each.permit <= _permit_count(options)]
+    is_enclosing = any(holder.digest in enclosing_digests for holder in holders)
+    if options.shared and holders and holders[0].state == "shared":  # readers do not block each other
+        return "the lock has a waiting writer" + (
+            ", which waits for an enclosing `redlock run`" if is_enclosing else ""
+        )
+    if is_enclosing:
         return "held by an enclosing `redlock run`"
-    conflicting = [holder for holder in holders if holder.permit <= options.permits]
-    if show_holder and conflicting:
-        return describe_holder(conflicting[0]) + (", among others" if len(conflicting) > 1 else "")
-    return CONTENDED
+    if show_holder and holders:
+        return describe_holder(holders[0]) + (", among others" if len(holders) > 1 else "")
+    return summary
 
 
 def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namespace, error: CannotObtainLock) -> int:
@@ -196,7 +205,7 @@ def _report_not_acquired(out: Output, manager: Redlock, options: argparse.Namesp
 def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: Signals, watchdog: Watchdog) -> Exit:
     """Start the child process, and supervise it until it exits."""
     try:
-        child = Child(options.command, _child_environment(lease, options), Terminal())
+        child = Child(options.command, _child_environment(lease, options), Terminal(), options.forward_to)
     except OSError as error:
         out.error("cannot-run", f"{printable(options.command[0])}: {error.strerror}", name=options.name)
         raise SystemExit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_RUNNABLE) from None
@@ -211,11 +220,14 @@ def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, s
     lock_value = lease.key.decode()
     holders = f"{digest(lease.key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": lock_value, "REDLOCK_HOLDERS": holders}
-    environment.pop("REDLOCK_TOKEN", None)  # may be inherited from an enclosing `redlock run`
+    for inherited in ("REDLOCK_TOKEN", "REDLOCK_PERMIT"):  # from an enclosing `redlock run`
+        environment.pop(inherited, None)
     if options.hide_urls:
         environment.pop("REDLOCK_URLS", None)
     if options.fencing:
         environment["REDLOCK_TOKEN"] = str(lease.token)
+    if options.permits:
+        environment["REDLOCK_PERMIT"] = str(lease.permit)
     return environment
 
 

@@ -25,6 +25,12 @@ _WATCHDOG_DELAY = 0.5
 _KILL_TIMEOUT = 0.5  # seconds that the release waits for SIGKILL to take effect
 _EXPLAIN_DELAY = 1.0  # seconds after which a wait for the rest of the group is explained
 
+# The endings after which the rest of the group is terminated, and how each is reported.
+_UNEXPECTED_ENDINGS = {
+    Ending.CRASHED: "a signal ended the command",
+    Ending.AFTER_RELOAD: "the command exited after a reload signal",
+}
+
 Cause = Literal["lost", "max-hold"]
 
 
@@ -48,7 +54,7 @@ class _Phase(enum.Enum):
     DRAINING = enum.auto()
     """The child has exited on request. The rest of its group gets as long as it needs."""
     TERMINATING = enum.auto()
-    """The group was sent SIGTERM, and has ``--kill-after`` to exit."""
+    """The job was sent SIGTERM, and has ``--kill-after`` to exit."""
     KILLING = enum.auto()
     """The group was sent SIGKILL."""
 
@@ -78,6 +84,9 @@ class Supervisor:
         while child.exit_code is None or self._has_survivors():
             if self._phase in {_Phase.RUNNING, _Phase.DRAINING}:
                 self._check_lease()
+            elif child.forward_to == "command" and self._lease.lost:  # so far, only the child may have been told
+                child.forward_to = "group"
+                child.terminate(self._kill_after)
             self._advance()
             if child.is_stopped:  # resume the child only after checking the lease
                 child.resume()
@@ -114,6 +123,7 @@ class Supervisor:
             self._watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
             child.suspend_parent()
         if lease.lost or (lease.remaining <= self._notice and now() < self._max_hold_at):
+            child.forward_to = "group"
             self._terminate("lost", since=now())
         elif now() >= self._max_hold_at:
             # After a pause, a full --kill-after from now would outlast a lease that is still held.
@@ -128,8 +138,8 @@ class Supervisor:
         if self._phase is _Phase.RUNNING and self._child.ending is Ending.CUT_SHORT:
             terminate(self._child.group, inf)
             self._drain()
-        if self._phase is _Phase.RUNNING and self._child.ending is Ending.CRASHED:
-            self._out.info(f"{self._name}: a signal ended the command; terminating its other processes")
+        if self._phase is _Phase.RUNNING and self._child.ending in _UNEXPECTED_ENDINGS:
+            self._out.info(f"{self._name}: {_UNEXPECTED_ENDINGS[self._child.ending]}; terminating its other processes")
             self._terminate(None, since=now())
         if self._phase is _Phase.DRAINING and self._is_due():
             self._out.info(f"{self._name}: the command has exited; holding the lock until its other processes have too")
@@ -143,10 +153,10 @@ class Supervisor:
         self._phase, self._due_at = _Phase.DRAINING, now() + _EXPLAIN_DELAY
 
     def _terminate(self, cause: Cause | None, *, since: float) -> None:
-        """Send the group SIGTERM, and schedule SIGKILL for ``--kill-after`` from ``since``."""
+        """Send the job SIGTERM, and schedule SIGKILL for ``--kill-after`` from ``since``."""
         self._phase, self._due_at = _Phase.TERMINATING, since + self._kill_after
         self._cause = cause
-        terminate(self._child.group, self._kill_after)
+        self._child.terminate(self._kill_after)
         self._watchdog.watch(self._child.group, self._due_at + 1)  # in case this process is stopped before then
         self._child.stop_listening()
         self._warn_if_unkillable()
