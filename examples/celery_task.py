@@ -8,9 +8,8 @@ from celery import Celery
 
 from redlock import CannotObtainLock, LockLost, Redlock
 
-URL = os.environ.get("REDIS_URL", "redis://localhost:6379")
-app = Celery("shop", broker=URL)
-dlm = Redlock.from_url(URL)
+app = Celery("shop", broker=os.environ.get("BROKER_URL", "redis://localhost:6379"))
+dlm = Redlock.from_url(os.environ.get("REDIS_URL", "redis://localhost:6379"))
 
 
 def connect():
