@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from redlock import QuorumUnavailable, Redlock
-from redlock.cli import durations, servers
+from redlock.cli import durations, parser, servers
 from support.locks import with_long_timeout
 from support.readers import add_readers
 
@@ -57,7 +57,9 @@ CALLS = {
     "`min_replicas`": lambda size: Redlock([URL], min_replicas=size),
     "URL in `from_url()` or the CLI": lambda size: Redlock.from_url(f"{URL}?password=".ljust(size, "p")),
     "URLs in `from_url()` or `REDLOCK_URLS`": lambda size: Redlock.from_url(URL.ljust(size)),
+    "URL or setting in the constructor": lambda size: Redlock([f"{URL}?password=".ljust(size, "p")]),
     "`--urls-file`": read_urls_file,
+    "`redlock doctor --samples`": lambda size: parser._sample_count(str(size)),
 }
 
 
@@ -70,8 +72,26 @@ def test_limit_is_exact_and_named(size):
     limit = LIMITS[size]
     CALLS[size](limit)
     message = "looks like milliseconds" if "plain number" in size else rf"\b{limit}(\b|d)"
-    with pytest.raises((ValueError, argparse.ArgumentTypeError), match=message):
+    with pytest.raises((ValueError, Warning, argparse.ArgumentTypeError), match=message):
         CALLS[size](limit + 1)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda text: Redlock.from_url(URL, prefix=text),
+        lambda text: Redlock([text]),
+        lambda text: Redlock([{"host": text}]),
+        lambda text: Redlock.from_url(URL, password=text),
+        lambda text: in_memory().mutex([text[:MIB]] * 3000),
+        lambda text: in_memory().semaphore(text, 2),
+    ],
+    ids=["prefix", "URL", "setting", "option", "names", "semaphore"],
+)
+def test_huge_argument_is_rejected_by_its_size(call):
+    """Parsing it first would take seconds, and find the stray space."""
+    with pytest.raises((ValueError, Warning), match="must be at most"):
+        call(f"{URL}?password=".ljust(10 * MIB))
 
 
 def test_endless_input_is_rejected():

@@ -4,7 +4,7 @@ import re
 from urllib.parse import unquote
 
 MAX_SERVERS = 1000
-MAX_URLS_LENGTH = 1024 * 1024  # of a text that lists URLs
+MAX_URLS_LENGTH = 1024 * 1024  # of a text that lists URLs, and of a URL or setting in the constructor
 _MAX_URL_LENGTH = 16 * 1024
 CANNOT_PARSE = (
     "cannot parse the credentials, host or port; percent-encode special characters in credentials "
