@@ -233,8 +233,8 @@ test-slow: $(TESTABLE) # run the slow tests, including the variants for other ev
 
 # `test-matrix` runs all slow tests on the oldest Python, so these are the ones that can behave differently on another.
 test-slow-debug: $(TESTABLE) # run the slow tests that `make check` needs on the debug build
-	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (timing or check or one_python)' \
-		-k 'not (valkey91 or (uvloop and not test_asyncio_))'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (timing or check)' \
+		-k '(runtime or not one_python) and not (valkey91 or (uvloop and not test_asyncio_))'
 
 test-timing: $(TESTABLE) release # run the tests that depend on real durations; needs an idle machine
 	$(RELEASE)/python -m pytest $(PARALLEL) -m timing

@@ -45,6 +45,7 @@ try:
     from support.scripted import Script, Scripted
     from support.servers import LOOPBACK, Server, ServerKind, ServerPool, binaries
     from support.tls import Authority, TlsProxy
+    from support.tools import current_test
 except ModuleNotFoundError as error:
     sys.exit(_setup_message(f"the {error.name} module"))  # pytest would print a traceback for any other exception
 
@@ -90,7 +91,8 @@ def pytest_report_header() -> list[str]:
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Skip a test marked ``linux`` on other systems."""
+    """Record the current test, and skip one that is marked ``linux`` on other systems."""
+    current_test.set(item)
     if (marker := item.get_closest_marker("linux")) and platform.system() != "Linux":
         pytest.skip(f"needs Linux: {marker.args[0]}")
 

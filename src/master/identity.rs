@@ -157,15 +157,15 @@ async fn identify_in_full(
     shared: &SharedMaster,
     handle: &Handle,
 ) -> Result<ServerIdentity, Error> {
+    let unidentified = || Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into());
     let info = match info.await {
-        Err(Error::Reply(ReplyError::Unusable(_))) => Info::new(),
+        Err(Error::Reply(ReplyError::Unusable(_))) => return Err(unidentified()),
         info => info?,
     };
     if is_cluster(&info) {
         return Err(Error::Denied(GUARD_ON_CLUSTER.into()));
     }
-    let mut server = parse_identity(&info)
-        .ok_or_else(|| Error::Denied("restart_guard cannot identify the server: INFO has no run_id".into()))?;
+    let mut server = parse_identity(&info).ok_or_else(unidentified)?;
 
     if let Some(promotion) = &mut server.promotion {
         promotion.age = query_promotion_age(connection, &promotion.id).await;

@@ -202,6 +202,7 @@ def test_server_fields_are_escaped(scripted, run, run_json, caplog):
 
 
 @pytest.mark.parametrize("paste_into", ["bash", "redis-cli"])
+@pytest.mark.check
 def test_pasted_hint_deletes_only_its_key(masters, tmp_path, paste_into):
     require_program("redis-cli")
     (server,) = masters(1)

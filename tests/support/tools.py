@@ -5,9 +5,13 @@ from __future__ import annotations
 import importlib.util
 import os
 import shutil
+from contextvars import ContextVar
 from typing import NoReturn
 
 import pytest
+
+
+current_test: ContextVar[pytest.Item] = ContextVar("current_test")
 
 
 def skip_or_fail(reason: str) -> NoReturn:
@@ -18,7 +22,9 @@ def skip_or_fail(reason: str) -> NoReturn:
 
 
 def require_program(name: str) -> None:
-    """Require a program on the PATH."""
+    """Require a program on the PATH. Only a ``check`` test may, because only `.ci/run` installs programs."""
+    is_check = current_test.get().get_closest_marker("check")
+    assert is_check or name == "bash", "mark this test `check`, or it fails the release's gate"  # make needs bash too
     if not shutil.which(name):
         skip_or_fail(f"{name} is not installed")
 

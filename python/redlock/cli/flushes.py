@@ -30,10 +30,11 @@ def find_flushes_beside_data(client: Any, manager: Redlock) -> list[str] | None:
     if not commands:
         return []
 
-    # Read one key at a time, so that a user with a key pattern doesn't fill the server's ACL log with denials.
+    keys = list(itertools.islice(_scan_candidates(client), _MAX_SAMPLES))
     route = manager._redlock_route()
-    for key in itertools.islice(_scan_candidates(client), _MAX_SAMPLES):
-        found = route.run(operations.inspect(route, [key], brief=True))
+    # Read one key first, so that a user with a key pattern doesn't fill the server's ACL log with denials.
+    for batch in filter(None, (keys[:1], keys[1:])):
+        found = route.run(operations.inspect(route, batch, brief=True))
         if found.reason:
             return None
         if not all(map(is_lock, list_entries(found))):
