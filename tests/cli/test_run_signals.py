@@ -159,10 +159,13 @@ class Job:
         os.close(job_side)
         self.command = self.parent = self.worker = None
 
-    def wait_until_ready(self):
+    def wait_until_started(self):
         wait_until(self.lines, 60)
         self.command, self.parent, self.worker = map(int, self.lines()[0].split())
         wait_until(lambda: state(self.command) == "S")  # Bash treats SIGINT differently once it is waiting
+
+    def wait_until_ready(self):
+        self.wait_until_started()
         if self._has_terminal:
             wait_until_listening(self.terminal.fileno())
 
@@ -333,6 +336,21 @@ def test_second_sigterm_goes_to_group(masters, tmp_path):
         job.wait_for_signals(ONE_SIGTERM)
         end_command(job)
         assert_worker_finishes_after_one_sigterm(job, 0)
+
+
+@pytest.mark.parametrize("has_terminal", [True, False])
+def test_second_interrupt_goes_to_group_only_on_terminal(masters, tmp_path, has_terminal):
+    """With redirected output, Ctrl-C arrives through `redlock run`. uv and make assume that their child got it too."""
+    script = IDLE_PARENT.replace("TERM", "INT")
+    words = ["sh", "-c", 'exec "$@" >/dev/null', "sh", *run_script(masters(1), script, "--forward-to=command")]
+    with contextlib.closing(Job(words, "closed terminal" if has_terminal else None, tmp_path)) as job:
+        job.wait_until_started()
+        job.run.send_signal(signal.SIGINT)
+        assert_only_command_was_asked(job)
+        job.run.send_signal(signal.SIGINT)
+        wait_until(lambda: job.errors().count("asked") == 2)
+        job.assert_supervised()
+        assert job.signals() == Counter(["INT"] if has_terminal else [])
 
 
 def test_signals_go_to_group_after_lost_lock(masters, tmp_path):

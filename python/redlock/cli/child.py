@@ -14,7 +14,7 @@ from typing import Literal
 
 from redlock.cli.group import POLL_INTERVAL, signal_group, terminate
 from redlock.cli.signals import TERMINATING, available_signals
-from redlock.cli.terminal import InterruptListener, Terminal
+from redlock.cli.terminal import InterruptListener, Terminal, has_controlling_terminal
 
 # Signals that Python or `Terminal` ignores. Their default handling is restored in the child.
 _RESTORED = available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
@@ -54,7 +54,7 @@ class Child:
             itself too, by calling :meth:`suspend_parent` before :meth:`resume`.
         exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
         ending: how the child exited. Set together with ``exit_code``.
-        forward_to: who gets terminating signals while the child runs. A second SIGTERM goes to the group regardless.
+        forward_to: who gets terminating signals while the child runs. A second SIGTERM or Ctrl-C goes to the group.
 
     Args:
         argv: the program and its arguments.
@@ -132,9 +132,11 @@ class Child:
             self.send_signal(number)
 
     def _is_for_command_alone(self, number: int) -> bool:
-        is_second_sigterm = number == signal.SIGTERM and number in self._command_signals
-        is_spared = self.forward_to == "command" and self.exit_code is None
-        return is_spared and number in TERMINATING and not is_second_sigterm
+        if self.forward_to == "group" or self.exit_code is not None or number not in TERMINATING:
+            return False
+        # uv and make ignore an interrupt, because they assume that the terminal has sent it to their child too.
+        escalates = number == signal.SIGTERM or (number in _INTERRUPTS and has_controlling_terminal())
+        return not (escalates and number in self._command_signals)
 
     def terminate(self, grace: float) -> None:
         """Send SIGTERM as if it were forwarded, unless SIGKILL follows after a ``grace`` of 0 seconds."""
