@@ -16,7 +16,8 @@ use crate::runtime::{Handle, SocketWaker, WakeReceiver, lock, socket_waker};
 
 type LoginSlot = Arc<Mutex<io::Result<Login>>>;
 
-/// Wraps a Python function that takes a callback and passes the callback a username, a password and an error message.
+/// Wraps a Python function that takes a callback and passes the callback a username, a password and any error: a
+/// message, and whether the credentials themselves are invalid.
 ///
 /// A provider may take seconds, wait for locks, or raise. In the caller's thread, the provider would delay the other
 /// masters or an event loop, and could swallow exceptions from signal handlers. The provider therefore runs in a new
@@ -110,10 +111,11 @@ impl CredentialRequest {
         let done = Arc::clone(&self.done);
         // Creating a native closure runs no bytecode, so no signal handler can run in this thread.
         let callback = PyCFunction::new_closure(py, None, None, move |arguments, _| -> PyResult<()> {
-            let (username, password, failure): (_, _, Option<String>) = arguments.extract()?;
+            let (username, password, failure): (_, _, Option<(String, bool)>) = arguments.extract()?;
             *lock(&result) = match failure {
                 None => Ok(Login { username, password }),
-                Some(failure) => Err(io::Error::other(failure)),
+                Some((message, true)) => Err(io::Error::new(io::ErrorKind::InvalidInput, message)),
+                Some((message, false)) => Err(io::Error::other(message)),
             };
             done.wake();
             Ok(())

@@ -13,7 +13,7 @@ import pytest
 import redis
 import redis.asyncio
 
-from redlock import AsyncRedlock, Lock, Redlock
+from redlock import AsyncRedlock, Lock, QuorumUnavailable, Redlock
 from support.locks import TTL, held, is_native, nothing_left, warm
 from support.loops import run as run_in_loop
 from support.servers import wait_until
@@ -318,3 +318,9 @@ class Hanging(redis.CredentialProvider):
 print(Redlock([{"port": int(sys.argv[1]), "credential_provider": Hanging()}], 1).lock("r", 20_000))
 """
     assert run_bare(program, str(server.port)) == "False"
+
+
+def test_unsupported_credential_type_ends_the_wait(masters):
+    dlm = Redlock(items(masters(1), Broken((USER, ["canary"]))))
+    with pytest.raises(QuorumUnavailable, match="unsupported credential type list"):
+        dlm.mutex("r").acquire()

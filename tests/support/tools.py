@@ -10,7 +10,6 @@ from typing import NoReturn
 
 import pytest
 
-
 current_test: ContextVar[pytest.Item] = ContextVar("current_test")
 
 

@@ -312,10 +312,13 @@ def _login_in(settings: Mapping[str, Any]) -> tuple[object, object]:
     return settings.get("username"), settings.get("password")
 
 
-def _fetch_login(get_login: Callable[[], Any], report: Callable[[str | None, str | None, str | None], None]) -> None:
+def _fetch_login(
+    get_login: Callable[[], Any], report: Callable[[str | None, str | None, tuple[str, bool] | None], None]
+) -> None:
     """Fetch the credentials for a new connection, and call ``report(username, password, error)``.
 
-    If the provider raises, only the exception type is reported, because the message may contain secrets.
+    An error is a message, and whether the credentials themselves are invalid. If the provider raises, only the
+    exception type is reported, because the message may contain secrets.
     """
     try:
         login = get_login()
@@ -323,9 +326,9 @@ def _fetch_login(get_login: Callable[[], Any], report: Callable[[str | None, str
             login = (None, *login)
         username, password = map(_setting_as_text, login)
     except NotNativeError as error:
-        report(None, None, f"the credential provider returned an {error}")
+        report(None, None, (f"the credential provider returned an {error}", True))
     except BaseException as error:  # noqa: BLE001 - nothing else in this thread would handle it
-        report(None, None, f"the credential provider raised {type(error).__qualname__}")
+        report(None, None, (f"the credential provider raised {type(error).__qualname__}", False))
     else:
         report(username, password, None)
 
