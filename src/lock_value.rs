@@ -43,9 +43,10 @@ pub const PLAIN_PATTERN: &str = r"(?!(?:\D*\d){16})[A-Za-z0-9]{22}";
 /// Builds the prefix that identifies the holder in a lock value: `[owner:]redlock/host/pid/`.
 #[must_use]
 pub fn holder(owner: &[u8], host: &str, pid: u32) -> Vec<u8> {
-    let host = host.replace(|letter: char| !letter.is_ascii_alphanumeric() && !".-".contains(letter), "_");
+    let is_allowed = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-');
+    let host: Vec<_> = host.bytes().map(|byte| if is_allowed(&byte) { byte } else { b'_' }).collect();
     let separator: &[u8] = if owner.is_empty() { b"" } else { b":" };
-    [owner, separator, TAG, format!("{host}/{pid}/").as_bytes()].concat()
+    [owner, separator, TAG, &host, b"/", pid.to_string().as_bytes(), b"/"].concat()
 }
 
 /// Builds a lock value from the `holder` prefix, the Unix time in milliseconds, `/` and the `unique` part.
@@ -56,7 +57,7 @@ pub fn with_holder(holder: &[u8], since_epoch: impl FnOnce() -> Duration, unique
     if holder.is_empty() {
         return unique.to_vec();
     }
-    [holder, format!("{}/", since_epoch().as_millis()).as_bytes(), unique].concat()
+    [holder, since_epoch().as_millis().to_string().as_bytes(), b"/", unique].concat()
 }
 
 /// Returns whether `value` looks like a lock value. Used to filter candidates when scanning for locks.

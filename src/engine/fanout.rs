@@ -3,22 +3,27 @@
 use std::future::poll_fn;
 use std::task::Poll;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use smallvec::SmallVec;
 
 use crate::error::Error;
 use crate::quorum::{self, Verdict};
+use crate::runtime::on_heap;
+
+/// A list with an item for each master.
+pub(super) type PerMaster<T> = SmallVec<[T; 8]>;
 
 /// One request to all masters, and the replies received so far.
 pub(super) struct Fanout<T> {
     /// Each master's reply. Starts as [`Error::NotSent`], becomes [`Error::NotAwaited`] when the request is started,
     /// and is overwritten when the reply is collected.
     pub(super) replies: Vec<Result<T, Error>>,
-    /// The outstanding requests. Each resolves to a master's index and reply.
-    pub(super) outstanding: FuturesUnordered<BoxFuture<'static, (usize, Result<T, Error>)>>,
+    /// The outstanding requests. Each resolves to a master's index and reply. With so few, polling all of them is
+    /// cheaper than a `FuturesUnordered`, which also wakes its task once more after it has polled every future.
+    pub(super) outstanding: Vec<BoxFuture<'static, (usize, Result<T, Error>)>>,
     /// Whether the verdict still waits for each master. Cleared when the master's reply is collected.
-    awaited: Vec<bool>,
+    awaited: PerMaster<bool>,
     pub(super) quorum: usize,
     /// Returns whether a reply counts toward the quorum.
     agrees: fn(&T) -> bool,
@@ -27,30 +32,35 @@ pub(super) struct Fanout<T> {
 impl<T> Fanout<T> {
     /// Creates a fanout with no requests started yet. The verdict waits for the `awaited` masters, and needs `quorum`
     /// replies that satisfy `agrees`.
-    pub(super) fn new(quorum: usize, awaited: Vec<bool>, agrees: fn(&T) -> bool) -> Self {
+    pub(super) fn new(quorum: usize, awaited: PerMaster<bool>, agrees: fn(&T) -> bool) -> Self {
         let replies = awaited.iter().map(|_| Err(Error::NotSent)).collect();
-        Self { replies, outstanding: FuturesUnordered::new(), awaited, quorum, agrees }
+        Self { replies, outstanding: Vec::with_capacity(awaited.len()), awaited, quorum, agrees }
     }
 
     /// Adds the request to the master at `index`. The future makes progress while replies are being collected.
-    pub(super) fn push(&mut self, index: usize, reply: impl Future<Output = Result<T, Error>> + Send + 'static) {
+    pub(super) fn push<F>(&mut self, index: usize, request: impl FnOnce() -> F)
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
         self.replies[index] = Err(Error::NotAwaited);
-        self.outstanding.push(reply.map(move |reply| (index, reply)).boxed());
+        self.outstanding.push(on_heap(|| request().map(move |reply| (index, reply))));
     }
 
     /// Collects replies until `is_enough` returns `true` or no request is outstanding.
     pub(super) async fn collect_until(&mut self, is_enough: impl Fn(&Self) -> bool) {
         poll_fn(|cx| {
-            while !is_enough(self) {
-                match self.outstanding.poll_next_unpin(cx) {
-                    Poll::Ready(Some((index, reply))) => {
+            let mut pending = 0;
+            // `is_enough` may also depend on what polling a request did, such as writing a command.
+            while !self.outstanding.is_empty() && !is_enough(self) {
+                let request = self.outstanding.get_mut(pending);
+                match request.map(|request| request.poll_unpin(cx)) {
+                    Some(Poll::Ready((index, reply))) => {
+                        drop(self.outstanding.remove(pending));
                         self.replies[index] = reply;
                         self.awaited[index] = false;
                     }
-                    Poll::Ready(None) => break,
-                    // `is_enough` may also depend on what polling the requests did, such as writing a command.
-                    Poll::Pending if is_enough(self) => break,
-                    Poll::Pending => return Poll::Pending,
+                    Some(Poll::Pending) => pending += 1,
+                    None => return Poll::Pending,
                 }
             }
             Poll::Ready(())

@@ -132,6 +132,7 @@ impl GraceWait {
 
 #[cfg(test)]
 mod tests {
+    use crate::engine::fanout::PerMaster;
     use futures_util::FutureExt;
 
     use super::*;
@@ -145,9 +146,10 @@ mod tests {
 
     /// Returns the verdict of a round on three masters, of which the first have sent `votes`.
     fn verdict_after(votes: &[Vote]) -> Verdict {
-        let mut fanout = Fanout::new(2, vec![true; 3], |vote: &FencedGrant| vote.grant == Grant::Granted);
+        let mut fanout =
+            Fanout::new(2, PerMaster::from_elem(true, 3), |vote: &FencedGrant| vote.grant == Grant::Granted);
         for (index, vote) in votes.iter().cloned().enumerate() {
-            fanout.push(index, async { vote.map(|grant| FencedGrant { grant, fence: None }) });
+            fanout.push(index, || async { vote.map(|grant| FencedGrant { grant, fence: None }) });
         }
         fanout.collect_all().now_or_never().unwrap();
         verdict_with_dry_runs(&fanout)

@@ -14,7 +14,7 @@ use rand::seq::SliceRandom;
 
 use crate::engine::Masters;
 use crate::engine::exchange::MAX_CONCURRENCY;
-use crate::engine::fanout::Fanout;
+use crate::engine::fanout::{Fanout, PerMaster};
 use crate::engine::read::{self, Tracking};
 use crate::engine::request::{Request, Retry};
 use crate::error::Error;
@@ -60,14 +60,14 @@ async fn choose_among(masters: &Masters, request: &Request, permits: &[usize], a
 /// because the following round covers the other masters and detects an outage.
 async fn read_on_quorum(masters: &Masters, request: &Request, permits: &[usize]) -> Vec<Result<Vec<bool>, Error>> {
     let names: Arc<[_]> = permits.iter().map(|&permit| request.target.permits()[permit].clone()).collect();
-    let mut fanout = Fanout::new(request.quorum, vec![true; masters.len()], |_| true);
+    let mut fanout = Fanout::new(request.quorum, PerMaster::from_elem(true, masters.len()), |_| true);
     let read = |index: usize| read_held(Arc::clone(&masters[index]), Arc::clone(&names), masters.handle().clone());
 
     let needs_suspects = masters.needs_suspects(request.quorum);
     let (first, suspects): (Vec<_>, Vec<_>) =
         (0..masters.len()).partition(|&index| needs_suspects || masters[index].is_healthy());
     for index in first {
-        fanout.push(index, read(index));
+        fanout.push(index, || read(index));
     }
 
     // A healthy master may have just failed, and the suspect masters may have recovered.
@@ -75,7 +75,7 @@ async fn read_on_quorum(masters: &Masters, request: &Request, permits: &[usize])
         let verdict = masters.handle().timeout_while_driven(HEDGE_DELAY, pin!(fanout.decide())).await;
         if verdict.is_none() {
             for index in suspects {
-                fanout.push(index, read(index));
+                fanout.push(index, || read(index));
             }
         }
     }

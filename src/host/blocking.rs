@@ -10,6 +10,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::Errno;
+use smallvec::SmallVec;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
@@ -17,7 +18,7 @@ use crate::clock::{BootClock, Clock, Instant};
 use crate::engine::request::Cancel;
 use crate::engine::{Session, SessionContext};
 use crate::os::{self, Pid, getpid};
-use crate::runtime::{HostWaker, Readiness, Source};
+use crate::runtime::{Handle, HostWaker, Readiness, Source};
 use crate::sync::{self, thread};
 use crate::timing::MIN_POLL_DELAY;
 
@@ -51,7 +52,7 @@ pub enum Completion<T, E> {
 pub enum WakeBy {
     /// The driver calls the thread's [`host_waker`].
     Thread,
-    /// The driver writes to a socket pair, which a greenlet can wait for.
+    /// The driver writes to a descriptor, which a greenlet can wait for.
     Descriptor,
     /// The caller checks periodically. This needs no descriptor, but adds a millisecond or an eighth to the wait.
     Polling,
@@ -62,7 +63,7 @@ impl WakeBy {
     pub fn install(self, session: &Session) {
         match self {
             Self::Thread => session.handle().enable_remote_wake(host_waker()),
-            Self::Descriptor => session.handle().enable_remote_wake(None),
+            Self::Descriptor => session.handle().enable_remote_wake(event_waker(session.handle())),
             Self::Polling => session.spawn(|context| async move {
                 let handle = context.handle();
                 let start = handle.now();
@@ -212,9 +213,25 @@ pub fn host_waker() -> Option<HostWaker> {
     Some(Arc::new(move || thread.unpark()))
 }
 
+/// Returns a waker for the executor of `handle` that takes one descriptor, where the default one takes two.
+#[cfg(target_os = "linux")]
+fn event_waker(handle: &Handle) -> Option<HostWaker> {
+    use rustix::event::{EventfdFlags, eventfd};
+    use tokio::io::AsyncReadExt;
+    let event = Arc::new(Source::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK).ok()?));
+    let mut counter = crate::runtime::Socket::new(Arc::clone(&event), handle);
+    handle.spawn(async move { while counter.read(&mut [0; 16]).await.is_ok() {} });
+    Some(Arc::new(move || _ = rustix::io::write(event.socket(), &1_u64.to_ne_bytes())))
+}
+
+#[cfg(not(target_os = "linux"))]
+fn event_waker(_: &Handle) -> Option<HostWaker> {
+    None
+}
+
 /// Waits like [`poll`], but never parks the thread. Calls `after_wait` before marking the sources as ready.
 pub(super) fn poll_then(sources: &[Arc<Source>], timeout: Duration, after_wait: impl FnOnce()) -> Result<bool, Errno> {
-    let mut fds: Vec<PollFd<'_>> =
+    let mut fds: SmallVec<[PollFd<'_>; 8]> =
         sources.iter().map(|source| PollFd::new(source.socket(), interest(source))).collect();
     #[allow(clippy::useless_conversion, reason = "types differ by system")]
     let timeout =

@@ -7,11 +7,12 @@
 //! `engine/release.rs` which session sends a release.
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::hash::BuildHasher;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
 use redis::Cmd;
+use rustc_hash::FxBuildHasher;
 
 use crate::error::Error;
 use crate::lock_state::{LockState, MasterEvent};
@@ -39,8 +40,7 @@ struct PendingId {
 
 impl PendingId {
     fn new(lock_value: &[u8], sequence: usize) -> Self {
-        let value_hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(lock_value);
-        Self { value_hash, sequence }
+        Self { value_hash: FxBuildHasher.hash_one(lock_value), sequence }
     }
 
     /// Returns the range that contains all commands with `lock_value`. Another value may have the same hash.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::select;
 use pyo3::exceptions::PyRuntimeError;
+use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyCFunction, PyDict};
@@ -16,7 +17,7 @@ use rustix::io::Errno;
 use crate::clock::Instant;
 use crate::engine::SessionContext;
 use crate::engine::request::Cancel;
-use crate::host::blocking::{self, Completion};
+use crate::host::blocking::{self, Completion, WakeBy};
 use crate::host::driver::SessionSource;
 use crate::host::pool::ProcessPool;
 use crate::os::getpid;
@@ -152,12 +153,12 @@ impl<'a> Caller<'a> {
         debug_log::write_overdue(select.py(), self.pool.event_log())?;
         credentials::start_greenlets();
 
-        let combined = if sources.is_empty() { None } else { combined_descriptor(sources) };
+        let reading = raw_descriptors(sources, Source::wants_read);
+        let writing = raw_descriptors(sources, Source::wants_write);
+        let combined = if reading.len() + writing.len() > 1 { combined_descriptor(sources) } else { None };
         if let Some(combined) = &combined {
             yield_until_ready(select, &[combined.as_raw_fd()], &[], timeout)?;
         } else {
-            let reading = raw_descriptors(sources, Source::wants_read);
-            let writing = raw_descriptors(sources, Source::wants_write);
             yield_until_ready(select, &reading, &writing, timeout)?;
         }
         self.check_not_forked()?; // another greenlet may have forked
@@ -179,9 +180,11 @@ fn yield_until_ready(
 ) -> PyResult<()> {
     // gevent's `select` rejects descriptors of 1024 and above, so use gevent's `poll`. eventlet has no such limit, and
     // no `poll` of its own.
-    let cooperative_poll = select.getattr_opt("poll")?.filter(|poll| !poll.is_instance_of::<PyCFunction>());
+    let py = select.py();
+    let cooperative_poll =
+        select.getattr_opt(intern!(py, "poll"))?.filter(|poll| !poll.is_instance_of::<PyCFunction>());
     let Some(poll) = cooperative_poll else {
-        select.call_method1("select", (reading, writing, Vec::<RawFd>::new(), timeout.as_secs_f64()))?;
+        select.call_method1(intern!(py, "select"), (reading, writing, Vec::<RawFd>::new(), timeout.as_secs_f64()))?;
         return Ok(());
     };
 
@@ -189,14 +192,14 @@ fn yield_until_ready(
     for fd in reading.iter().chain(writing) {
         let mut events = 0;
         if reading.contains(fd) {
-            events |= select.getattr("POLLIN")?.extract::<i32>()?;
+            events |= select.getattr(intern!(py, "POLLIN"))?.extract::<i32>()?;
         }
         if writing.contains(fd) {
-            events |= select.getattr("POLLOUT")?.extract::<i32>()?;
+            events |= select.getattr(intern!(py, "POLLOUT"))?.extract::<i32>()?;
         }
-        poller.call_method1("register", (fd, events))?;
+        poller.call_method1(intern!(py, "register"), (fd, events))?;
     }
-    poller.call_method1("poll", (timeout.as_secs_f64() * 1000.0,))?;
+    poller.call_method1(intern!(py, "poll"), (timeout.as_secs_f64() * 1000.0,))?;
     Ok(())
 }
 
@@ -236,12 +239,12 @@ pub(super) fn wait_for(
     };
 
     let completion = if let Some(select) = greenlets::select_of_existing_hub(py)? {
-        session.handle().enable_remote_wake(None);
+        WakeBy::Descriptor.install(&session);
         blocking::run(&mut session, getpid(), operation, |sources, timeout| {
             caller.wait_cooperatively(&select, sources, timeout)
         })
     } else {
-        session.handle().enable_remote_wake(blocking::host_waker());
+        WakeBy::Thread.install(&session);
         py.detach(|| blocking::run(&mut session, getpid(), operation, caller.detached_wait()))
     };
     match completion {
@@ -258,7 +261,8 @@ fn raw_descriptors(sources: &[Arc<Source>], wanted: impl Fn(&Source) -> bool) ->
 /// the process is out of descriptors.
 ///
 /// eventlet's `select` switches to the calling greenlet once per ready descriptor. By the second switch, that greenlet
-/// may already be waiting for something else.
+/// may already be waiting for something else. eventlet also lets only one greenlet wait for a descriptor, so a session
+/// that shares a connection must come here, which its second source, the remote waker, ensures.
 #[cfg(target_os = "linux")]
 fn combined_descriptor(sources: &[Arc<Source>]) -> Option<Descriptor<OwnedFd>> {
     use rustix::event::epoll::{CreateFlags, EventData, EventFlags, add, create};

@@ -102,6 +102,9 @@ impl Drop for Deferral<'_> {
 
 /// Unlocks `state`, and wakes the timeouts that no active deferral postpones any longer.
 fn wake_due_timeouts(mut state: MutexGuard<'_, State>) {
+    if state.postponed.is_empty() {
+        return;
+    }
     let oldest_active = state.active.first().copied().unwrap_or(DeferralId::MAX);
     let still_postponed = state.postponed.split_off(&oldest_active);
     let due = std::mem::replace(&mut state.postponed, still_postponed);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
 
 use futures_util::future::BoxFuture;
+use smallvec::SmallVec;
 
 use crate::sync::{Mutex, lock};
 
@@ -19,7 +20,7 @@ pub(crate) struct SharedTask {
 
 /// The waker of each executor that has polled the task since its last wake-up.
 #[derive(Default)]
-struct Wakers(Mutex<Vec<Waker>>);
+struct Wakers(Mutex<SmallVec<[Waker; 2]>>);
 
 impl Wakers {
     fn register(&self, waker: &Waker) {

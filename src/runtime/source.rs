@@ -1,6 +1,6 @@
 //! Non-blocking sockets, shared between the tasks that use them and the host that polls them.
 
-use std::io::{self, ErrorKind, IoSlice, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Write};
 use std::net::TcpStream;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -51,8 +51,8 @@ struct State {
 }
 
 impl Source {
-    /// Wraps a non-blocking stream socket of any address family. The source is not ready until the host calls
-    /// [`Source::mark_ready`].
+    /// Wraps a non-blocking stream socket of any address family, or another descriptor that is only read. The source is
+    /// not ready until the host calls [`Source::mark_ready`].
     #[must_use]
     pub fn new(socket: OwnedFd) -> Self {
         let state = State { readable: false, writable: false, is_read_closed: false, reader: None, writer: None };
@@ -172,7 +172,8 @@ impl AsyncRead for Socket {
         let capacity = buf.remaining().min(READ_SIZE);
         loop {
             let is_read_closed = std::task::ready!(self.source.take_readable(cx));
-            let result = self.source.socket().read(buf.initialize_unfilled_to(capacity));
+            let result = rustix::io::read(self.source.socket(), buf.initialize_unfilled_to(capacity));
+            let result = result.map_err(io::Error::from);
             let is_drained = match &result {
                 // After a short read, another read would only return `EAGAIN`, unless an EOF is pending.
                 Ok(count) => (1..capacity).contains(count) && !is_read_closed,
@@ -248,6 +249,7 @@ mod tests {
     use crate::runtime::Executor;
     use crate::runtime::tests::executor;
     use futures_util::FutureExt;
+    use std::io::Read;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     /// Returns a socket, the peer's end, and the executor that watches the socket.

@@ -89,6 +89,27 @@ say(descriptors[-1] - descriptors[0])
     assert program(source, [with_long_timeout(server)]) == ["0"]
 
 
+@pytest.mark.linux("elsewhere, a waiter has a socket pair")
+@pytest.mark.parametrize("wait", ["take(dlm, timeout=None).release()", "lease.lost.wait()"])
+def test_waiter_needs_one_descriptor(program, masters, wait):
+    source = f"""
+import resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+lease, waiters = take(dlm, ttl=60), []
+def wait():
+    {wait}
+for _ in range(600):
+    waiters.append(spawn(wait))
+    sleep(0)
+while len(os.listdir("/proc/self/fd")) < 600:
+    sleep(0.01)
+files = [open(os.devnull) for _ in range(100)]
+lease.release()
+join(*waiters)
+"""
+    program(source, map(with_long_timeout, masters(1)))
+
+
 @also_with_custom_values
 @pytest.mark.parametrize("count", [1, pytest.param(5, marks=pytest.mark.slow)])
 def test_burst_of_lock_calls_leaves_descriptors_for_requests(program, masters, setup, count):

@@ -454,7 +454,7 @@ impl DriverThread {
 
     /// Returns the sources that the sessions are waiting for, and the deadline for the wait.
     fn next_wait(&self, now: Instant) -> DriverWait {
-        let mut sources = self.wake_session.wait().sources;
+        let mut sources = self.wake_session.wait().sources.into_vec();
         let mut deadline = if now < self.busy_until { self.busy_until } else { now.after(MAX_DRIVER_WAIT) };
         for driven in &self.sessions {
             let wait = driven.session.wait();
