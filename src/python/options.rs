@@ -38,8 +38,7 @@ pub(super) struct Options {
 #[pymethods]
 impl Options {
     #[new]
-    #[pyo3(signature = (**options))]
-    fn new(options: Option<&Bound<'_, PyDict>>) -> PyResult<Self> {
+    fn new(options: &Bound<'_, PyDict>) -> PyResult<Self> {
         let mut this = Self {
             ttl: DEFAULT_TTL,
             timeout: f64::INFINITY,
@@ -53,7 +52,7 @@ impl Options {
 
         // The `ttl` argument, if it is a plain number and so does not state its unit.
         let mut unitless_ttl = None;
-        for (name, value) in options.into_iter().flatten() {
+        for (name, value) in options {
             let name = name.cast::<PyString>()?.to_str()?;
             this.set(name, &value)?;
             if name == "ttl" && !value.is_instance_of::<PyDelta>() {

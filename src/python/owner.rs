@@ -13,7 +13,7 @@ use std::thread::{self, ThreadId};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
-use pyo3::types::{PyDict, PyString};
+use pyo3::types::{IntoPyDict, PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit, intern};
 use rpds::RedBlackTreeMapSync;
 
@@ -24,8 +24,9 @@ use crate::runtime::lock;
 pub(super) struct Globals {
     /// `sys.modules`.
     pub(super) modules: Py<PyDict>,
-    /// The context variable that holds the [`Record`].
-    record: Py<PyAny>,
+    /// The methods of the context variable that holds the [`Record`], or `None` by default.
+    get_record: Py<PyAny>,
+    set_record: Py<PyAny>,
     /// The context variable that issues each [`ContextToken`].
     context: Py<PyAny>,
 }
@@ -34,9 +35,15 @@ pub(super) struct Globals {
 pub(super) fn globals(py: Python<'_>) -> PyResult<&Globals> {
     static GLOBALS: PyOnceLock<Globals> = PyOnceLock::new();
     GLOBALS.get_or_try_init(py, || {
-        let variable = |name| py.import("contextvars")?.call_method1("ContextVar", (name,)).map(Bound::unbind);
-        let modules = py.import("sys")?.getattr("modules")?.extract()?;
-        Ok(Globals { modules, record: variable("redlock.holds")?, context: variable("redlock.context")? })
+        let default = [("default", py.None())].into_py_dict(py)?;
+        let variable = |name| py.import("contextvars")?.call_method("ContextVar", (name,), Some(&default));
+        let record = variable("redlock.holds")?;
+        Ok(Globals {
+            modules: py.import("sys")?.getattr("modules")?.extract()?,
+            get_record: record.getattr("get")?.unbind(),
+            set_record: record.getattr("set")?.unbind(),
+            context: variable("redlock.context")?.unbind(),
+        })
     })
 }
 
@@ -86,7 +93,7 @@ impl Record {
 impl Record {
     /// Returns the record of the current context.
     pub(super) fn current(py: Python<'_>) -> PyResult<Self> {
-        let record = globals(py)?.record.bind(py).call_method1(intern!(py, "get"), (py.None(),))?;
+        let record = globals(py)?.get_record.bind(py).call0()?;
         Ok(record.cast::<Self>().map(|record| record.get().clone()).unwrap_or_default())
     }
 
@@ -96,7 +103,7 @@ impl Record {
         if is_collecting(py) {
             return Ok(());
         }
-        globals(py)?.record.call_method1(py, intern!(py, "set"), (self,)).map(drop)
+        globals(py)?.set_record.call1(py, (self,)).map(drop)
     }
 
     /// Returns the owners recorded under `topic`, oldest first.

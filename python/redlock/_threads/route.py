@@ -15,12 +15,14 @@ class Route(BaseRoute):
 
     __slots__ = ()
 
-    def run(self, operation: Operation, *, before_wait: BeforeWait | None = None) -> Outcome:
+    def run(self, operation: Operation, before_wait: BeforeWait | None = None) -> Outcome:
         """Run an operation, wrapped in the hooks. Never leaks a lock, even on an exception or a timeout."""
-        runner = self._run_with_hooks if self.hooks else self.run_without_hooks
         if is_collecting():  # hooks and custom clients may write context variables, which a finalizer must not
+            runner = self._run_with_hooks if self.hooks else self.run_without_hooks
             return contextvars.copy_context().run(runner, operation, before_wait)
-        return runner(operation, before_wait)
+        if self.hooks:
+            return self._run_with_hooks(operation, before_wait)
+        return self.run_without_hooks(operation, before_wait)
 
     def run_without_hooks(self, operation: Operation, before_wait: BeforeWait | None = None) -> Outcome:
         """Perform each step of an operation, and release any lock that will not reach the caller.
@@ -83,14 +85,11 @@ class Route(BaseRoute):
         if not operation:
             return
 
-        engine = self.server_set.engine
-        if engine.has_delegates or self.overridden:
+        if self.overridden or not self.server_set.engine.try_perform(operation):
             delegate = Delegate(self, operation)
             delegate.run()
             if delegate.errors:
                 raise MultipleRedlockException(delegate.errors)
-        else:
-            engine.perform(operation)
 
     def perform_in_background(self, operation: Operation) -> None:
         """Start an operation in a pool of its own, because the retries of a release can last for a whole TTL."""

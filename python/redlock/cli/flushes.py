@@ -5,8 +5,8 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, Any
 
-from redlock._core import operations
 from redlock._core.status import is_lock, list_entries
+from redlock._redlock import Operation
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -34,7 +34,7 @@ def find_flushes_beside_data(client: Any, manager: Redlock) -> list[str] | None:
     route = manager._redlock_route()
     # Read one key first, so that a user with a key pattern doesn't fill the server's ACL log with denials.
     for batch in filter(None, (keys[:1], keys[1:])):
-        found = route.run(operations.inspect(route, batch, brief=True))
+        found = route.run(Operation.inspect(route, batch, brief=True))
         if found.reason:
             return None
         if not all(map(is_lock, list_entries(found))):
