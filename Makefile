@@ -29,7 +29,9 @@ WHEEL := target/wheels/.built
 RELEASE := .venvs/release/bin
 TOOLS := target/tools
 # The other libraries in the benchmarks, each in a separate environment.
-PEERS := $(patsubst %,.venvs/%/.installed,pottery python-redis-lock redis-py redlock-py)
+PEERS := $(patsubst %,.venvs/%/.installed,pottery python-redis-lock redis-py redlock-py redlock-py-gevent)
+# The environment that `make bench` measures.
+MEASURED := .venvs/$(if $(DIST),dist,release)
 # Prerequisites of the Python tests. The differential tests need redlock-py.
 TESTABLE := .venv/.engine .venv/.test .venvs/redlock-py/.installed
 # The packages for the uWSGI tests, if uWSGI is installed.
@@ -77,8 +79,17 @@ fmt: .venv/.check ## format all sources
 	$(BIN)/ruff format
 	$(BIN)/ruff check --fix-only --exit-zero --quiet
 
-bench: release $(PEERS) ## benchmark against other libraries; ONLY=name selects one scenario of benches/README.md
-	@PYTHONPATH=tests $(RELEASE)/python -m benches $(ONLY)
+bench: release $(MEASURED)/.installed $(PEERS) ## benchmark against other libraries; see benches/README.md for ONLY and DIST
+	@PYTHONPATH=tests $(MEASURED)/bin/python -m benches $(ONLY)
+
+# maturin prefers rustup's llvm-profdata, which matches rustc, to the one on the PATH.
+dist: .venv/.build # build the published Linux wheel into dist, with profile-guided optimization; needs llvm-profdata
+	@llvm=$$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p'); \
+		PATH="$$(rustc --print target-libdir)/../bin:$$PATH" llvm-profdata --version 2>/dev/null | grep -q "version $$llvm\." || { \
+		echo "make dist needs the llvm-profdata of LLVM $$llvm, which rustc uses. Run 'rustup component add llvm-tools',"; \
+		echo "or install conda-forge's llvm-tools=$$llvm and put its bin directory first on the PATH."; exit 1; } >&2
+	rm -f dist/*.whl
+	PATH="$$PATH:$(CURDIR)/$(BIN)" $(BIN)/maturin build --release --locked --pgo --interpreter $(BIN)/python --out dist
 
 bench-docs: .venvs/plots/.installed # update the tables and the plot in the docs from the last full `make bench`
 	@.venvs/plots/bin/python -m benches.docs
@@ -117,7 +128,7 @@ docs-rust: # build the Rust API docs; fails on any warning
 	RUSTDOCFLAGS='-D warnings' cargo doc --locked --quiet --no-deps --document-private-items
 
 clean: ## remove all build artifacts and virtual environments
-	rm -rf .venv .venvs target fuzz/target fuzz/corpus fuzz/artifacts python/redlock/*.so
+	rm -rf .venv .venvs dist target fuzz/target fuzz/corpus fuzz/artifacts python/redlock/*.so
 
 # ---- individual steps of `test` and `check` ----
 
@@ -315,9 +326,11 @@ $(UV): | .venv/bin/python
 release: .venvs/release/.installed # install the release wheel into .venvs/release, for benchmarks and `check`
 
 .venvs/release/.installed: $(WHEEL)
+.venvs/dist/.installed: $(or $(wildcard $(DIST)/*.whl),dist)
+.venvs/release/.installed .venvs/dist/.installed:
 	$(UV) venv --quiet --allow-existing --python $(BIN)/python $(@D)
 	$(INSTALL) --python $(@D) -r pyproject.toml --extra demo --group check
-	$(INSTALL) --python $(@D) --reinstall --no-deps $(<D)/*.whl
+	$(INSTALL) --python $(@D) --reinstall --no-deps $(if $(filter $(WHEEL),$<),$(<D),$(DIST))/*.whl
 	touch $@
 
 $(WHEEL): .venv/.build $(RUST) $(PYTHON_SOURCES) README.md LICENSE

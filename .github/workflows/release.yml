@@ -86,7 +86,10 @@ jobs:
           maturin-version: ${{ env.MATURIN_VERSION }}
           target: ${{ matrix.system.target }}
           manylinux: ${{ matrix.system.libc }}
-          args: --release --locked --out dist --interpreter python${{ matrix.system.libc && matrix.python || '' }}
+          # As `make dist` does. The container has uv, and the action installs llvm-profdata.
+          args: >-
+            --release --locked --out dist --interpreter python${{ matrix.system.libc && matrix.python || '' }}
+            ${{ matrix.system.libc == 'manylinux_2_28' && '--pgo' || '' }}
       - run: python .ci/try_package.py
         if: matrix.system.libc != 'musllinux_1_2'
       - run: >-
