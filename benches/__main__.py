@@ -10,6 +10,7 @@ import signal
 import sys
 from importlib.metadata import version
 
+from .processes import IS_SOURCE_BUILD
 from .results import OURS, RESULTS
 from .scale import scale
 from .scenarios import SCENARIOS
@@ -36,7 +37,8 @@ def main() -> None:
                 print(f"  {library:20}{cell.text:>22}{ratio}", flush=True)
     if not only:
         system = f"{platform.system()} with {os.cpu_count()} cores and Python {platform.python_version()}"
-        RESULTS.write_text(json.dumps({"run": f"version {version(OURS)}, on {system}", "tables": tables}))
+        build = "a source build" if IS_SOURCE_BUILD else "the published Linux wheel (`make dist`)"
+        RESULTS.write_text(json.dumps({"run": f"{build} of version {version(OURS)}, on {system}", "tables": tables}))
     if only in {None, "scale"}:
         scale(options.words)
 

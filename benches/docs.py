@@ -46,7 +46,7 @@ def headlines(tables: dict[str, list[Row]]) -> dict[str, list[Row]]:
 
 
 def rivals_of(rows: list[Row]) -> list[str]:
-    """Return the other libraries in these rows. All are synchronous, and so are compared with our synchronous API."""
+    """Return the other libraries in these rows. Each is compared with our API of the same kind, under `OURS`."""
     return [name for name in libraries_of(rows) if not name.startswith(OURS)]
 
 

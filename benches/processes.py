@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 HERE = Path(__file__).parent
 SERVER = ServerKind.VALKEY91
+SOURCE_BUILD = ".venvs/release"
+IS_SOURCE_BUILD = Path(sys.prefix).name != "dist"  # see `make bench DIST=dist`
 
 
 class Library(NamedTuple):
@@ -25,7 +27,7 @@ class Library(NamedTuple):
 
     name: str
     adapter: str
-    environment: str = ".venvs/release"
+    environment: str = sys.prefix
 
 
 class Child:

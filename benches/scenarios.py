@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 import statistics
+import sys
 import time
 from typing import TYPE_CHECKING, Any
 
-from .processes import Library, deploy
+from .processes import IS_SOURCE_BUILD, SOURCE_BUILD, Library, deploy
 from .results import OURS, Cell, Row, duration
 from .worker import TTL, Call
 
@@ -22,10 +24,13 @@ POTTERY = Library("pottery", "pottery", ".venvs/pottery")
 REDIS_PY = Library("redis-py", "redis_py", ".venvs/redis-py")
 ONE_SERVER = REDIS_PY, Library("python-redis-lock", "python_redis_lock", ".venvs/python-redis-lock")
 POSTGRES = Library("PostgreSQL", "postgres")
+ASYNC_BLOCKS = Library(OURS, "async_mutex"), REDIS_PY._replace(adapter="async_redis_py")
+GREENLETS = Library(OURS, "gevent_lock"), Library("redlock-py", "gevent_lock", ".venvs/redlock-py-gevent")
 
 ROUND_TRIP = 0.01  # seconds
 WARM_UP = 1.0  # seconds in which callers connect and queues fill
 TURNS, TURN = 20, 0.06  # how often, and for how many seconds, each library acquires a free lock
+CROWD_TURNS, CROWD_TURN = 8, 0.4  # the same for many callers, of which each must get several calls
 WINDOW = 4.0  # seconds in which acquisitions are counted
 ROLLOUT_WINDOW = 30.0  # seconds; a failed call takes 0.6, so a shorter window would have too few
 ROLLOUT_HOLD = 0.02  # seconds for which each process holds the lock
@@ -38,7 +43,7 @@ TIMEOUT = 1  # seconds for which each of these requests waits
 
 
 def free() -> Iterator[Row]:
-    """Measure how long one caller needs to acquire and release a free lock, and to find out that a lock is held."""
+    """Measure how long callers need to acquire and release a free lock, and to find out that a lock is held."""
     for servers, round_trip, where in (
         (1, 0, "1 local server"),
         (3, 0, "3 local servers"),
@@ -46,10 +51,18 @@ def free() -> Iterator[Row]:
         (3, ROUND_TRIP, "3 servers"),
     ):
         yield Row(f"`lock()` + `unlock()`, {where}", _take_turns([*LOCKS, REDLOCK_PY], servers, round_trip))
+        if (servers, round_trip) == (1, 0) and not IS_SOURCE_BUILD:
+            from_source = LOCKS[0]._replace(environment=SOURCE_BUILD)
+            yield Row(f"`lock()` + `unlock()`, {where}, source build", _take_turns([from_source, REDLOCK_PY], 1, 0))
         blocks = [*MUTEXES, POTTERY, *([*ONE_SERVER, POSTGRES] if servers == 1 else [])]
         yield Row(f"Empty `with` block, {where}", _take_turns(blocks, servers, round_trip))
         askers = [*MUTEXES, *([REDIS_PY] if servers == 1 else [])]
         yield Row(f"Failed attempt, {where}", _take_turns(askers, servers, round_trip, is_held=True))
+
+    yield Row("Empty `async with` block, 1 local server", _take_turns([*ASYNC_BLOCKS], 1, 0))
+    yield Row("`lock()` + `unlock()`, 8 threads, 1 local server", _take_turns_in_crowds([LOCKS[0], REDLOCK_PY], 8))
+    yield Row("`lock()` + `unlock()`, 64 greenlets, 1 local server", _take_turns_in_crowds([*GREENLETS], 64))
+    yield Row("Empty `async with` block, 256 tasks, 1 local server", _take_turns_in_crowds([*ASYNC_BLOCKS], 256))
 
 
 def held() -> Iterator[Row]:
@@ -64,6 +77,8 @@ def _take_turns(
     """Let the libraries take short turns, so that other load on the machine affects all of them."""
     times: dict[str, list[float]] = {library.name: [] for library in libraries}
     with contextlib.ExitStack() as stack:
+        if not round_trip:
+            stack.enter_context(_on_one_core())
         workers = {}
         for library in libraries:
             (worker,), places = stack.enter_context(deploy([library], servers, round_trip))
@@ -78,6 +93,42 @@ def _take_turns(
             (calls,) = worker.ask("loop", TURN)
             times[name] += [ended - asked for asked, held, ended in calls if bool(held) != is_held]
     return {name: duration(statistics.median(sample)) for name, sample in times.items()}
+
+
+@contextlib.contextmanager
+def _on_one_core() -> Iterator[None]:
+    """Keep the processes that start meanwhile on one core, if the system can.
+
+    A single caller and its local server take turns anyway. If the scheduler separates them, each reply must first wake
+    an idle core, which in a virtual machine can take longer than the call itself.
+    """
+    if sys.platform != "linux":
+        yield
+        return
+    cores = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {min(cores)})
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, cores)
+
+
+def _take_turns_in_crowds(libraries: list[Library], callers: int) -> dict[str, Cell]:
+    """Return the median rate of one process of each library, whose callers all have a lock of their own."""
+    rates: dict[str, list[float]] = {library.name: [] for library in libraries}
+    with contextlib.ExitStack() as stack:
+        workers = {}
+        for library in libraries:
+            (worker,), _ = stack.enter_context(deploy([library], 1, 0))
+            worker.ask("prepare", callers, "turns:{}", TTL)
+            worker.ask("loop", WARM_UP)
+            workers[library.name] = worker
+        for name, worker in [*workers.items()] * CROWD_TURNS:
+            calls = _calls([worker.ask("loop", CROWD_TURN)])
+            seconds = max(call.ended for call in calls) - min(call.asked for call in calls)
+            rates[name].append(sum(call.held is not None for call in calls) / seconds)
+    medians = {name: statistics.median(sample) for name, sample in rates.items()}
+    return {name: Cell(rate, f"{float(f'{rate:.2g}'):.0f}/s") for name, rate in medians.items()}
 
 
 def outage() -> Iterator[Row]:

@@ -7,13 +7,17 @@ It answers with a line of JSON. All times are seconds of `time.perf_counter`, wh
 
 from __future__ import annotations
 
+import sys
+
+if sys.argv[1].startswith("gevent"):  # before any other import; each thread is then a greenlet
+    __import__("gevent.monkey").monkey.patch_all()
+
 import asyncio
 import contextlib
 import inspect
 import json
 import logging
 import random
-import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -75,6 +79,12 @@ def redis_py(urls: list[str], name: str, timeout: float) -> Block:
     return partial(_connect(urls[0]).lock, name, timeout=TTL, blocking_timeout=timeout)
 
 
+def async_redis_py(urls: list[str], name: str, timeout: float) -> Block:
+    """Use the `Lock` of redis-py in asyncio. The first block opens the connection."""
+    client = import_module("redis.asyncio").Redis.from_url(urls[0])
+    return partial(client.lock, name, timeout=TTL, blocking_timeout=timeout)
+
+
 def python_redis_lock(urls: list[str], name: str, timeout: float) -> Block:
     """Use python-redis-lock."""
     module, client = import_module("redis_lock"), _connect(urls[0])
@@ -119,9 +129,10 @@ def _connect(url: str) -> Any:
 
 ADAPTERS: dict[str, Callable[[list[str], str, float], Block]] = {
     "async_mutex": partial(mutex, manager="AsyncRedlock"),
+    "gevent_lock": lock,
     **{
         adapter.__name__: adapter
-        for adapter in (mutex, lock, async_lock, redis_py, python_redis_lock, pottery, postgres)
+        for adapter in (mutex, lock, async_lock, redis_py, async_redis_py, python_redis_lock, pottery, postgres)
     },
 }
 
@@ -146,9 +157,12 @@ class Worker:
         self._open_block = contextlib.AsyncExitStack()
 
     def prepare(self, callers: int, name: str, timeout: float) -> None:
-        """Prepare callers that wait for the lock ``name`` for ``timeout`` seconds at most."""
+        """Prepare callers that wait for the lock ``name`` for ``timeout`` seconds at most.
+
+        A `{}` in the name stands for the number of the caller.
+        """
         with ThreadPoolExecutor(16) as pool:
-            self._callers = list(pool.map(lambda _: self._prepare(name, timeout), range(callers)))
+            self._callers = list(pool.map(lambda number: self._prepare(name.format(number), timeout), range(callers)))
 
     async def loop(self, seconds: float, shortest: float = 0, longest: float = 0) -> list[list[Call]]:
         """Make each caller hold the lock for a random time in this range, repeatedly. Return the calls of each."""
@@ -248,17 +262,20 @@ def _thread_calls(block: Block, times: Iterator[float], hold: Callable[[], float
 
 
 async def _task_calls(block: Block, times: Iterator[float], hold: Callable[[], float]) -> list[Call]:
-    """Do the same in asyncio, where only this library is measured."""
-    calls, ignore_timeout = [], contextlib.suppress(import_module("redlock").LockContended)
+    """Do the same in asyncio."""
+    calls = []
     for due in times:
         if (early := due - perf_counter()) > 0:
             await asyncio.sleep(early)
         asked, held = perf_counter(), None
-        with ignore_timeout:
+        try:
             async with block():
                 held = perf_counter()
                 if seconds := hold():
                     await asyncio.sleep(seconds)
+        except Exception as error:
+            if type(error).__name__ not in TIMED_OUT:
+                raise
         calls.append(Call(asked, held, perf_counter()))
     return calls
 
