@@ -262,11 +262,15 @@ test-recipes: $(TESTABLE) $(UWSGI) docs-site release # test the docs examples an
 test-matrix: $(TESTABLE) $(WHEEL) # run `test-wheel` on the oldest Python, and some tests on the newest
 	.ci/matrix untimed $(PARALLEL)
 
-# This gates a release. The environment has only the wheel and the `test` group.
-test-wheel: .venvs/redlock-py/.installed # run the Python tests against the wheel in DIST (default: dist)
+# This gates a release. The environment has only the wheel and the `test` group. redlock-py gets an environment of the
+# same Python version, because the differential tests need the same redis-py in both.
+test-wheel: | $(UV) # run the Python tests against the wheel in DIST (default: dist)
 	$(UV) venv --quiet --clear --python $(or $(WHEEL_PYTHON),$(BIN)/python) .venvs/wheel
 	$(INSTALL) --python .venvs/wheel --group test $(or $(DIST),dist)/*.whl
-	.venvs/wheel/bin/python -m pytest $(PARALLEL) -m 'not (timing or check)'
+	$(UV) venv --quiet --clear --python .venvs/wheel/bin/python .venvs/wheel-peer
+	$(INSTALL) --python .venvs/wheel-peer --group redlock-py
+	REDLOCK_PY_PYTHON="$(CURDIR)/.venvs/wheel-peer/bin/python" \
+		.venvs/wheel/bin/python -m pytest $(PARALLEL) -m 'not (timing or check)'
 
 test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py against our wheel; needs PyPI
 	$(BIN)/python -m pytest -m 'not timing' tests/dependents/dependents.py
