@@ -9,7 +9,7 @@ HTML comments, which readers do not see, hold additional code and directives:
     <!-- not run: why -->            skip the next block
 
 Examples address the masters as ``a:6379`` to ``e:6379``, or as ``localhost:6379`` and the next two ports. ``REDIS_URL``
-points to the first master. Crontab examples are run by `tests/tooling/test_recipes.py`.
+and ``BROKER_URL`` point to the first master. Crontab examples are run by `tests/tooling/test_recipes.py`.
 """
 
 from __future__ import annotations
@@ -116,10 +116,11 @@ def run(page: Path, masters: Sequence[str], timeout: float = 120.0) -> None:
         AssertionError: an example failed. The message contains the output.
     """
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    url = "".join(f"redis://{first}" for first in masters[:1])
     done = subprocess.run(
         [sys.executable, "-m", "support.pages", str(page), *masters],
         cwd=Path(__file__).parents[1],
-        env={**os.environ, "PATH": path, "REDIS_URL": "".join(f"redis://{first}" for first in masters[:1])},
+        env={**os.environ, "PATH": path, "REDIS_URL": url, "BROKER_URL": url},
         stdin=subprocess.DEVNULL,
         capture_output=True,
         text=True,
