@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 
-if sys.argv[1].startswith("gevent"):  # before any other import; each thread is then a greenlet
+if "gevent_lock" in sys.argv:  # before any other import; each thread is then a greenlet
     __import__("gevent.monkey").monkey.patch_all()
 
 import asyncio
