@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import shutil
-import subprocess
 
 import pytest
 
 from redlock import Redlock
 from support.background import free_port
+from support.detached import Detached
 from support.locks import HANG_TIMEOUT, TTL_SECONDS, take
 from support.scripted import address_of
 from support.servers import UNEQUAL_DISTANCES
@@ -109,7 +109,7 @@ def twemproxy(tmp_path):
         address, config = f"127.0.0.1:{free_port()}", tmp_path / "proxy.yml"
         servers = f"servers:\n   - {server.host}:{server.port}:1"
         config.write_text(f"pool:\n  listen: {address}\n  redis: true\n  timeout: 300\n  {servers}\n")
-        processes.append(subprocess.Popen([program, "-c", config, "-a", "127.0.0.1", "-s", str(free_port())]))
+        processes.append(Detached([program, "-c", config, "-a", "127.0.0.1", "-s", str(free_port())]))
         take(Redlock([f"redis://{address}"]), "ready", ttl=TTL_SECONDS, timeout=HANG_TIMEOUT, renew=False).release()
         return f"redis://{address}"
 

@@ -14,6 +14,7 @@ from typing import Any
 
 import psycopg
 
+from .detached import Detached
 from .servers import START_TIMEOUT, wait_until
 
 UNPRIVILEGED = 65534  # a user id: PostgreSQL refuses to run as root, but tests in containers run as root
@@ -44,7 +45,7 @@ class Postgres:
         words = "--auth=trust", "--username=postgres", "--no-sync", "--encoding=UTF8", "--locale=C"
         subprocess.run([self._binary("initdb"), *words, "-D", data], check=True, capture_output=True, **self._as())
         socket = "-k", str(self.directory), "-c", "listen_addresses=", "-c", "fsync=off", "-p", str(port)
-        self._process = subprocess.Popen(
+        self._process = Detached(
             [self._binary("postgres"), "-D", data, *socket, *arguments],
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,

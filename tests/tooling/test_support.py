@@ -3,8 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import shutil
 import socket
+import subprocess
+import sys
 import time
+from pathlib import Path
+from subprocess import PIPE
+from textwrap import dedent
 
 import pytest
 import redis
@@ -13,6 +19,7 @@ from redis.retry import Retry
 
 from support.background import _FIRST, BUS, free_port, reserve_port
 from support.locks import HANG_TIMEOUT
+from support.processes import is_gone, state
 from support.proxy import Mode, syn_black_hole
 from support.scripted import NIL, Action, DelayedReply
 from support.servers import NO_SETINFO, ServerKind, wait_until
@@ -66,6 +73,29 @@ def test_pool_revives_killed_or_frozen_server(masters, fault):
     (again,) = masters(1)
     assert again is server
     assert client_of(again).ping()
+
+
+@pytest.mark.linux
+def test_server_ignores_signals_to_test_group_but_ends_with_test_process(kind):
+    source = f"""
+        import os, signal, sys
+        sys.path.insert(0, {str(Path(__file__).parents[1])!r})
+        from support.servers import Server, ServerKind
+        os.setsid()
+        server = Server(ServerKind.{kind.name})
+        server.freeze()
+        os.killpg(0, signal.SIGCONT)
+        print(server.pid, server.directory, flush=True)
+        input()
+        os.killpg(0, signal.SIGKILL)
+    """
+    with subprocess.Popen([sys.executable, "-c", dedent(source)], stdin=PIPE, stdout=PIPE, text=True) as test:
+        pid, directory = test.stdout.readline().split()
+        state_after_signal = state(int(pid))
+        test.communicate("\n")
+    shutil.rmtree(directory)
+    assert state_after_signal == "T"
+    wait_until(lambda: is_gone(int(pid)))
 
 
 def test_frozen_server_is_unresponsive_until_thawed(masters):
