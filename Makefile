@@ -82,14 +82,16 @@ fmt: .venv/.check ## format all sources
 bench: release $(MEASURED)/.installed $(PEERS) ## benchmark against other libraries; see benches/README.md for ONLY and DIST
 	@PYTHONPATH=tests $(MEASURED)/bin/python -m benches $(ONLY)
 
-# maturin prefers rustup's llvm-profdata, which matches rustc, to the one on the PATH.
+# maturin prefers rustup's llvm-profdata, which matches rustc, to the one on the PATH. The release names its target too:
+# without that, the profiles of build scripts are merged in, and the wheel grows.
 dist: .venv/.build # build the published Linux wheel into dist, with profile-guided optimization; needs llvm-profdata
 	@llvm=$$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p'); \
 		PATH="$$(rustc --print target-libdir)/../bin:$$PATH" llvm-profdata --version 2>/dev/null | grep -q "version $$llvm\." || { \
 		echo "make dist needs the llvm-profdata of LLVM $$llvm, which rustc uses. Run 'rustup component add llvm-tools',"; \
 		echo "or install conda-forge's llvm-tools=$$llvm and put its bin directory first on the PATH."; exit 1; } >&2
 	rm -f dist/*.whl
-	PATH="$$PATH:$(CURDIR)/$(BIN)" $(BIN)/maturin build --release --locked --pgo --interpreter $(BIN)/python --out dist
+	PATH="$$PATH:$(CURDIR)/$(BIN)" $(BIN)/maturin build --release --locked --pgo --interpreter $(BIN)/python --out dist \
+		--target "$$(rustc --print host-tuple)"
 
 bench-docs: .venvs/plots/.installed # update the tables and the plot in the docs from the last full `make bench`
 	@.venvs/plots/bin/python -m benches.docs
@@ -133,7 +135,8 @@ clean: ## remove all build artifacts and virtual environments
 # ---- individual steps of `test` and `check` ----
 
 LINT_STEPS := lint-python lint-words lint-actions check-groups | lint-rust
-PYTHON_STEPS := test-slow-debug release test-matrix test-recipes test-oldest-redis-py test-redis-py-7 test-dependents
+PYTHON_STEPS := test-slow-debug release check-training test-matrix test-recipes test-oldest-redis-py test-redis-py-7 \
+	test-dependents
 RUST_STEPS := test-schedules test-replies test-model test-simulation test-mutants test-script-model \
 	$(if $(OLDEST_RUST),check-oldest-rust)
 # These need an idle machine.
@@ -207,6 +210,10 @@ check-groups: | $(UV) # check that the dependencies of `demo` and `test` have wh
 		$(UV) pip compile --quiet --only-binary :all: --python-version $$0 --python-platform $$1 \
 			pyproject.toml --extra demo --group build --group test --group redis-py >/dev/null \
 			|| { echo "no wheels for Python $$0 on $$1"; exit 1; }'
+
+check-training: .venvs/training/.installed $(WHEEL) # briefly run the training of `make dist`, with only its own packages
+	$(INSTALL) --python $(<D) --reinstall-package redlock-rs $(dir $(WHEEL))*.whl
+	PYTHONPATH=tests $(<D)/bin/python .ci/train.py 50
 
 # Set OLDEST_RUST to the bin directory of an existing toolchain. Otherwise rustup installs one.
 check-oldest-rust: # check that all targets compile with the minimum Rust version in Cargo.toml

@@ -1,10 +1,14 @@
-"""The training run of `make dist`. Code that it does not reach is optimized for size, so it goes beyond free locks."""
+"""The training run of `make dist`. Code that it does not reach is optimized for size, so it goes beyond free locks.
+
+Usage: .ci/train.py [CALLS]
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import logging
+import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +18,7 @@ from redlock import AsyncRedlock, Redlock
 from support.servers import Server, ServerKind
 from support.tls import Authority, TlsProxy
 
-CALLS = 1500
+CALLS = int(sys.argv[1]) if sys.argv[1:] else 1500
 CALLERS = 8
 
 
