@@ -228,3 +228,19 @@ def address_of(*server: Any) -> bytes:
     """A sentinel's reply that names this server as the master, or nil if no server is given."""
     words = [part.encode() for each in server for part in (each.host, str(each.port))]
     return b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words) if words else NIL
+
+
+def state_with(epoch: int) -> bytes:
+    """A reply to SENTINEL MASTER."""
+    return b"*2\r\n+config-epoch\r\n+%d\r\n" % epoch
+
+
+def reporting(master: Any, epoch: int) -> Callable[[Command], bytes | None]:
+    """The script of a sentinel that names this master. Clients cannot subscribe, so they query it for each command."""
+
+    def script(command: Command) -> bytes | None:
+        if command.name != "SENTINEL":
+            return None
+        return state_with(epoch) if command.words[1] == b"MASTER" else address_of(master)
+
+    return script
