@@ -90,6 +90,7 @@ async fn scan_batch(connection: Connection, pattern: &[u8], cursor: u64) -> Resu
     let mut scan = cmd("SCAN");
     scan.arg(cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(BATCH_SIZE).arg("TYPE").arg("string");
     allow_replies(&connection, BATCH_KIB);
+    let _expected = connection.expect_values(BATCH_SIZE);
     Ok(script::parse(connection.call(&scan, None).await?, parse_batch))
 }
 

@@ -13,8 +13,14 @@ use crate::net::framing::Framing;
 /// The number of bytes that a server may always send. The longest expected reply is the one to `INFO server`.
 const BASE_BYTES: u64 = 64 * 1024;
 
-/// The additional bytes allowed for each outstanding command and each watched key.
-const BYTES_PER_COMMAND: u64 = 1024;
+/// The additional bytes allowed for each expected value: a command's reply, an element of one, or a key's invalidation.
+const BYTES_PER_VALUE: u64 = 1024;
+
+/// The number of RESP values that a server may always send. The longest legitimate reply has a quarter of that.
+const BASE_VALUES: u64 = 1 << 21;
+
+/// The additional RESP values allowed for each expected one. redis-rs needs about [`BYTES_PER_VALUE`] to store these.
+const VALUES_PER_VALUE: u64 = 16;
 
 /// A stream wrapper that limits incoming data based on the outstanding requests, so that no reply can exhaust memory.
 /// Legitimate replies are short, except where the engine calls [`Expected::allow_kib`].
@@ -24,7 +30,8 @@ const BYTES_PER_COMMAND: u64 = 1024;
 #[derive(Debug)]
 pub(crate) struct Bounded<S> {
     inner: S,
-    /// The number of bytes that may still be read. Reduced by each read, and reset by each write.
+    /// The number of bytes that may still be read. Reduced by each read, and topped up by each write. A write never
+    /// lowers it, because a reply still arrives after its caller has left.
     allowance: u64,
     framing: Framing,
     outstanding: Outstanding,
@@ -39,17 +46,23 @@ pub struct Outstanding {
     extra_kib: Arc<AtomicU64>,
 }
 
-/// A guard that counts one expected message until dropped.
+/// A guard that counts expected values until dropped.
 #[derive(Debug)]
 pub(crate) struct Expected {
     outstanding: Outstanding,
+    count: u64,
 }
 
 impl Outstanding {
     /// Increments the count until the returned guard is dropped.
     pub(crate) fn expect(&self) -> Expected {
-        self.count.fetch_add(1, Ordering::Relaxed);
-        Expected { outstanding: self.clone() }
+        self.expect_values(1)
+    }
+
+    /// Adds `count` until the returned guard is dropped.
+    pub(crate) fn expect_values(&self, count: u64) -> Expected {
+        self.count.fetch_add(count, Ordering::Relaxed);
+        Expected { outstanding: self.clone(), count }
     }
 
     /// Returns whether no messages are expected.
@@ -59,7 +72,11 @@ impl Outstanding {
 
     fn allowance(&self) -> u64 {
         let base = BASE_BYTES + 1024 * self.extra_kib.load(Ordering::Relaxed);
-        base.saturating_add(BYTES_PER_COMMAND.saturating_mul(self.count.load(Ordering::Relaxed)))
+        base.saturating_add(BYTES_PER_VALUE.saturating_mul(self.count.load(Ordering::Relaxed)))
+    }
+
+    fn allowed_values(&self) -> u64 {
+        BASE_VALUES.saturating_add(VALUES_PER_VALUE.saturating_mul(self.count.load(Ordering::Relaxed)))
     }
 }
 
@@ -73,7 +90,7 @@ impl Expected {
 
 impl Drop for Expected {
     fn drop(&mut self) {
-        self.outstanding.count.fetch_sub(1, Ordering::Relaxed);
+        self.outstanding.count.fetch_sub(self.count, Ordering::Relaxed);
     }
 }
 
@@ -114,8 +131,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for Bounded<S> {
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Bounded<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.allowance = self.outstanding.allowance();
-        self.framing.reset_count();
+        self.allowance = self.allowance.max(self.outstanding.allowance());
+        let values = self.outstanding.allowed_values();
+        self.framing.allow_values(values);
         if let Some(reader) = self.before_first_write.take() {
             reader.wake();
         }
@@ -169,6 +187,22 @@ mod tests {
     #[test]
     fn allowance_grows_with_outstanding_commands() {
         assert!((200 * 1024..=(1 << 16) + (1 << 20)).contains(&bytes_accepted(1000)), "{}", bytes_accepted(1000));
+    }
+
+    #[test]
+    fn requested_values_are_accepted_after_their_caller_has_left() {
+        let values = 3 << 20;
+        let (near, mut far) = tokio::io::duplex(1 << 24);
+        let outstanding = Outstanding::default();
+        let mut near = Bounded::new(near, outstanding.clone());
+        let expected = outstanding.expect_values(values as u64);
+        near.write_all(b"?").now_or_never().unwrap().unwrap();
+        drop(expected);
+        near.write_all(b"?").now_or_never().unwrap().unwrap();
+
+        let mut replies = b"_\r\n".repeat(values);
+        far.write_all(&replies).now_or_never().unwrap().unwrap();
+        near.read_exact(&mut replies).now_or_never().unwrap().unwrap();
     }
 
     #[test]

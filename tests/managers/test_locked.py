@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 from types import SimpleNamespace
 
 import pytest
 
-from redlock import Redlock
+from redlock import AsyncRedlock, Redlock
 from redlock.testing import MemoryServers
 from support.clients import also_through_delegates, custom_client
 from support.locks import TTL_SECONDS, manager, nothing_left, occupy
@@ -109,3 +110,16 @@ def test_denied_keys_do_not_hide_permits_of_other_names(masters):
     occupy([server], "exports::rlpermit:2")
     assert not dlm.locked("r")
     assert dlm.locked("exports")
+
+
+@pytest.mark.timing
+def test_replies_to_thousands_of_calls_may_arrive_together(masters, make_proxy):
+    network = make_proxy(masters(1)[0])
+
+    async def main():
+        async with AsyncRedlock([f"{network.url}?socket_timeout=60"]) as dlm:
+            await dlm.locked("r")
+            network.delay = 4  # longer than it takes to send all requests
+            return await asyncio.gather(*(dlm.locked("r") for _ in range(3000)), return_exceptions=True)
+
+    assert set(asyncio.run(main())) == {False}
