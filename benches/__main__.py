@@ -10,6 +10,7 @@ import signal
 import sys
 from importlib.metadata import version
 
+from .busy import busy
 from .processes import IS_SOURCE_BUILD
 from .results import OURS, RESULTS
 from .scale import scale
@@ -20,12 +21,14 @@ def main() -> None:
     """Measure, print and save."""
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # this stops the servers, too
     parser = argparse.ArgumentParser(prog="benches", description="Compare this library with others.")
-    parser.add_argument("only", nargs="?", choices=[*SCENARIOS, "scale"], help="run only this scenario")
-    parser.add_argument("words", nargs="*", help="run only the rows of `scale` whose title contains all of these")
+    parser.add_argument("only", nargs="?", choices=[*SCENARIOS, "busy", "scale"], help="run only this scenario")
+    parser.add_argument(
+        "words", nargs="*", help="run only the rows of `busy` or `scale` whose title contains all of these"
+    )
     options = parser.parse_args()
     only = options.only
-    if options.words and only != "scale":
-        parser.error("only `scale` can run single rows")
+    if options.words and only not in {"busy", "scale"}:
+        parser.error("only `busy` and `scale` can run single rows")
     tables: dict[str, list[object]] = {name: [] for name in SCENARIOS if only in {None, name}}
     for name, rows in tables.items():
         for row in SCENARIOS[name]():
@@ -39,6 +42,8 @@ def main() -> None:
         system = f"{platform.system()} with {os.cpu_count()} cores and Python {platform.python_version()}"
         build = "a source build" if IS_SOURCE_BUILD else "the published Linux wheel (`make dist`)"
         RESULTS.write_text(json.dumps({"run": f"{build} of version {version(OURS)}, on {system}", "tables": tables}))
+    if only in {None, "busy"}:
+        busy(options.words)
     if only in {None, "scale"}:
         scale(options.words)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 
-if "gevent_lock" in sys.argv:  # before any other import; each thread is then a greenlet
+if any(word.startswith("gevent_") for word in sys.argv):  # before any other import; each thread is then a greenlet
     __import__("gevent.monkey").monkey.patch_all()
 
 import asyncio
@@ -23,7 +23,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from importlib import import_module
-from itertools import takewhile
+from itertools import cycle, takewhile
 from time import perf_counter, sleep
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 TTL = 10  # seconds
 # What the libraries raise at the end of a timeout: ours, redis-py, python-redis-lock and psycopg.
 TIMED_OUT = ("LockContended", "LockError", "NotAcquired", "LockNotAvailable")
+SIDES = cycle(["write", "read", "read", "read", "read"])  # which the calls on a read-write lock take in turn
 
 Block = Callable[[], Any]  # makes the context manager of one block
 
@@ -44,6 +45,18 @@ class LockError(Exception):
 def mutex(urls: list[str], name: str, timeout: float, manager: str = "Redlock") -> Block:
     """Use `with dlm.mutex(name)`. The managers of a process share their connections."""
     return partial(getattr(import_module("redlock"), manager)(urls).mutex, name, timeout=timeout)
+
+
+def busy(urls: list[str], name: str, timeout: float, manager: str = "Redlock") -> Block:
+    """Use the kind of lock that ``name`` describes."""
+    dlm = getattr(import_module("redlock"), manager)(urls)
+    match name.split():
+        case [count, "permits"]:
+            return partial(dlm.semaphore, name, int(count), timeout=timeout)
+        case ["read-write"]:
+            return lambda: getattr(dlm.rwlock(name, timeout=timeout), next(SIDES))
+        case _:
+            return partial(dlm.mutex, name, timeout=timeout)
 
 
 def lock(urls: list[str], name: str, _timeout: float) -> Block:
@@ -129,10 +142,12 @@ def _connect(url: str) -> Any:
 
 ADAPTERS: dict[str, Callable[[list[str], str, float], Block]] = {
     "async_mutex": partial(mutex, manager="AsyncRedlock"),
+    "async_busy": partial(busy, manager="AsyncRedlock"),
+    "gevent_busy": busy,
     "gevent_lock": lock,
     **{
         adapter.__name__: adapter
-        for adapter in (mutex, lock, async_lock, redis_py, async_redis_py, python_redis_lock, pottery, postgres)
+        for adapter in (mutex, busy, lock, async_lock, redis_py, async_redis_py, python_redis_lock, pottery, postgres)
     },
 }
 
@@ -169,6 +184,18 @@ class Worker:
         end = perf_counter() + seconds
         hold = partial(random.uniform, shortest, max(shortest, longest))
         return await self._run(takewhile(lambda now: now < end, iter(perf_counter, None)), hold)
+
+    async def loop_computing(self, seconds: float, work: float) -> list[list[Call]]:
+        """Make each caller compute for ``work`` seconds under the lock, repeatedly."""
+
+        def compute() -> float:
+            done = perf_counter() + work
+            while perf_counter() < done:
+                pass
+            return 0
+
+        end = perf_counter() + seconds
+        return await self._run(takewhile(lambda now: now < end, iter(perf_counter, None)), compute)
 
     async def loop_with_gaps(self, seconds: float, hold: float, gap: float) -> list[list[Call]]:
         """Make each caller hold the lock for ``hold`` seconds repeatedly, with ``gap`` seconds between its calls."""

@@ -220,6 +220,11 @@ impl Master {
         }
     }
 
+    /// Stores a value that is not a string.
+    pub fn store_other_type(&mut self, name: &[u8], ttl_ms: u64) {
+        self.put(name, Value::Queue(Queue::default()), self.now_ms() + ttl_ms);
+    }
+
     fn put(&mut self, name: &[u8], value: Value, expires_at_ms: u64) {
         self.store.insert(name.to_vec(), Stored { value, expires_at_ms });
         self.changed.insert(name.to_vec());

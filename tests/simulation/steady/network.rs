@@ -16,6 +16,7 @@ use redlock::wire::script::UNTRACK;
 
 use crate::simulation::host::{Action, Actions, Host, Socket, lock};
 use crate::simulation::server::master::{Kind, Master, number};
+use crate::simulation::server::queue_script::QueueCall;
 use crate::simulation::server::resp::{CommandParser, Protocol, invalidate};
 use crate::simulation::time::{Clock, Nanos, SECOND, as_nanos};
 
@@ -27,6 +28,7 @@ pub struct Server {
     /// Commands wait until this time.
     pub frozen_until: Nanos,
     pub is_disk_full: bool,
+    pub denies_queue: bool,
     /// The client whose connections to this server lose all messages.
     pub unreachable_from: Option<usize>,
     /// The connections to notify when a key changes.
@@ -81,6 +83,7 @@ impl Network {
                 delay,
                 frozen_until: 0,
                 is_disk_full: false,
+                denies_queue: false,
                 unreachable_from: None,
                 tracked: BTreeMap::new(),
             }
@@ -208,6 +211,8 @@ impl Network {
             self.commands += if is_untrack { number(&request[2]) } else { 1 };
             let reply = if server.is_disk_full && matches!(&request[0][..], b"SET" | b"EVAL" | b"EVALSHA" | b"PING") {
                 b"-MISCONF Redis is unable to persist to disk\r\n".to_vec()
+            } else if server.denies_queue && QueueCall::of(&request).is_some() {
+                b"-NOPERM this user has no permissions to run the 'zscore' command\r\n".to_vec()
             } else {
                 server.master.execute(&request, &mut connection.protocol).0
             };

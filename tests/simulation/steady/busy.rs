@@ -1,0 +1,68 @@
+//! A semaphore's waiters must notice a free permit quickly, without polling a permit that only looks free in a busy loop.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use redlock::engine::release::{Subject, release};
+use redlock::engine::request::Target;
+use tokio::sync::oneshot;
+
+use crate::simulation::acquire::acquire;
+use crate::simulation::steady::network::Network;
+use crate::simulation::steady::request;
+use crate::simulation::time::{MS, SECOND};
+
+/// Returns a network with one server that is so close that an empty block fits between two polls.
+fn local_server() -> Network {
+    Network::new(1, 1, MS / 10, true)
+}
+
+fn semaphore(permits: usize) -> Target {
+    Target::Any((0..permits).map(|permit| format!("r{permit}").into_bytes()).collect())
+}
+
+/// Adds a client whose `callers` run empty blocks in a loop. Returns the number of blocks so far.
+fn start_loops(network: &mut Network, target: &Target, callers: usize) -> Arc<AtomicU64> {
+    let blocks = Arc::<AtomicU64>::default();
+    let session = network.add_client(0);
+    for _ in 0..callers {
+        let (request, blocks) = (request(target.clone(), 1, 30_000, Duration::MAX), Arc::clone(&blocks));
+        session.spawn(|context| async move {
+            loop {
+                let (_cancel, canceled) = oneshot::channel();
+                let held = acquire(&context, &request, canceled.fuse()).await.unwrap();
+                blocks.fetch_add(1, Ordering::Relaxed);
+                release(&context, &held.lock_state, Subject::Lock).await;
+            }
+        });
+    }
+    blocks
+}
+
+#[test]
+fn busy_semaphore_keeps_up_with_mutex() {
+    for denies_queue in [false, true] {
+        let [of_mutex, of_semaphore] = [Target::All(vec![b"r0".to_vec()]), semaphore(3)].map(|target| {
+            let mut network = local_server();
+            network.servers[0].denies_queue = denies_queue;
+            let blocks = start_loops(&mut network, &target, 200);
+            network.run_until(100 * MS);
+            blocks.load(Ordering::Relaxed)
+        });
+        assert!(of_semaphore >= of_mutex / 2, "{of_semaphore} blocks against {of_mutex}; queue denied: {denies_queue}");
+    }
+}
+
+#[test]
+fn permit_of_another_type_causes_no_busy_loop() {
+    let mut network = local_server();
+    let master = &mut network.servers[0].master;
+    master.store_other_type(b"r0", 60_000);
+    master.store(b"r1", b"another", 60_000);
+    let blocks = start_loops(&mut network, &semaphore(2), 1);
+    network.run_until(2 * SECOND);
+    assert_eq!(blocks.load(Ordering::Relaxed), 0);
+    assert!(network.commands < 200, "{} commands", network.commands);
+}
