@@ -73,6 +73,14 @@ impl Deadlines {
         sent_at.after(self.reply_timeout).min(self.end)
     }
 
+    /// Returns the deadline for the replies to `count` batches of commands. Each is sent after the previous one's replies,
+    /// and gets the full timeout.
+    #[must_use]
+    pub fn batches(&self, count: usize) -> Instant {
+        let timeout = self.reply_timeout.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        self.start.after(timeout).min(self.end)
+    }
+
     /// Returns the deadline for unresponsive masters, which applies as long as no other master has voted against.
     #[must_use]
     pub fn stall(&self) -> Instant {

@@ -40,7 +40,6 @@ use crate::host::driver::job::{IMMEDIATELY, Job, JobKind, Renewal};
 use crate::host::per_process::PerProcess;
 use crate::lease::Step;
 use crate::lock_state::LockState;
-use crate::timing::MAX_RENEWAL_INTERVAL;
 
 /// How long a holder has to send a release before the driver sends one too.
 const RELEASE_GRACE: Duration = Duration::from_millis(200);
@@ -52,9 +51,10 @@ const RELEASE_GRACE: Duration = Duration::from_millis(200);
 /// Returns an error if the driver thread cannot be started.
 pub fn renew(pool: Arc<dyn SessionSource>, lease: Arc<SharedLease>) -> io::Result<()> {
     let now = BootClock.now();
-    let due = match lease.with(|state| state.next_step(now, MAX_RENEWAL_INTERVAL)) {
-        Step::Wait(at) => at,
-        Step::Renew(_) | Step::Read | Step::Lose(_) => now,
+    let (step, refresh_at) = lease.with(|state| (state.next_step(now), state.refresh_at()));
+    let due = match step {
+        Step::Wait(at) => at.min(refresh_at),
+        Step::Renew(_) | Step::Lose(_) => now,
         Step::Over => return Ok(()),
     };
     current().submit(Job { pool, kind: JobKind::Renew(Renewal::new(lease)) }, due)

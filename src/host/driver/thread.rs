@@ -519,9 +519,7 @@ mod tests {
     /// Creates a lease whose renewal is almost due. Expiry is minutes away, so a busy machine cannot affect the test.
     fn due_lease(on_renewal: fn()) -> (Arc<SharedLease>, Receiver<&'static str>) {
         let (lease, events) = lease(600_000, on_renewal);
-        let Step::Wait(due) = lease.with(|state| state.next_step(BootClock.now(), Duration::MAX)) else {
-            unreachable!()
-        };
+        let Step::Wait(due) = lease.with(|state| state.next_step(BootClock.now())) else { unreachable!() };
         advance_to_just_before(&lease, due);
         (lease, events)
     }

@@ -4,6 +4,8 @@
 //! the two runs of a seed: no client starves, throughput holds up, and the cost per acquisition stays bounded. In
 //! addition, no lock may have two holders, and the first client's lease on another lock must survive the fault.
 
+mod busy;
+mod long_leases;
 mod network;
 
 use std::collections::BTreeMap;
@@ -437,20 +439,24 @@ impl Client {
             Lock::FullSemaphore | Lock::LargeSemaphore => Target::Any(names.into()),
             Lock::ReadWrite => Target::Side(names.concat(), self.role()),
         };
-        Request {
-            target,
-            ttl_ms: 30_000,
-            drift_ms: drift_ms(30_000),
-            quorum: majority(self.scenario.servers),
-            retry: Retry::Until(timeout),
-            retry_delay: Duration::from_millis(200),
-            retries_if_denied: false,
-            min_hold: Duration::ZERO,
-            script: Arc::default(),
-            holder: Vec::new(),
-            fencing: false,
-            progress: Arc::default(),
-        }
+        request(target, self.scenario.servers, 30_000, timeout)
+    }
+}
+
+fn request(target: Target, servers: usize, ttl_ms: u64, timeout: Duration) -> Request {
+    Request {
+        target,
+        ttl_ms,
+        drift_ms: drift_ms(ttl_ms),
+        quorum: majority(servers),
+        retry: Retry::Until(timeout),
+        retry_delay: Duration::from_millis(200),
+        retries_if_denied: false,
+        min_hold: Duration::ZERO,
+        script: Arc::default(),
+        holder: Vec::new(),
+        fencing: false,
+        progress: Arc::default(),
     }
 }
 
