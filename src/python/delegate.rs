@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::error::{Error, ReplyError};
 use crate::master::delegate::Delegate;
+use crate::python::arguments::type_name;
 use crate::python::client_command::{ClientCommand, Effect, LockId};
 use crate::runtime::lock;
 use crate::wire::script::{self, UnlockScript};
@@ -125,11 +126,13 @@ impl ClientCall {
         self.effect() == Some(Effect::Release)
     }
 
-    fn reply(&mut self, reply: &Bound<'_, PyAny>) {
+    fn reply(&mut self, reply: &Bound<'_, PyAny>) -> PyResult<()> {
+        let reply = to_redis_reply(reply)?;
         if let Some(sender) = self.reply_to.take() {
-            _ = sender.send(to_redis_reply(reply));
+            _ = sender.send(reply);
         }
         self.unblock_later_calls();
+        Ok(())
     }
 
     /// Ends the call without a reply, so that the engine stops waiting. Does nothing after `reply`.
@@ -237,35 +240,33 @@ impl Outbox {
 }
 
 /// Converts a client's return value to a Redis reply. An exception object becomes that master's error.
-fn to_redis_reply(reply: &Bound<'_, PyAny>) -> Result<Value, Error> {
-    if reply.is_none() {
+fn to_redis_reply(reply: &Bound<'_, PyAny>) -> PyResult<Result<Value, Error>> {
+    Ok(if reply.is_none() {
         Ok(Value::Nil)
     } else if let Ok(is_set) = reply.cast::<PyBool>() {
         Ok(if is_set.is_true() { Value::Okay } else { Value::Nil })
     } else if let Ok(bytes) = reply.cast::<PyBytes>() {
         Ok(Value::BulkString(bytes.as_bytes().to_vec()))
-    } else if reply.is_instance_of::<PyString>() {
-        Ok(Value::BulkString(reply.to_string().into_bytes()))
+    } else if let Ok(text) = reply.cast::<PyString>() {
+        Ok(Value::BulkString(text.to_string_lossy().into_owned().into_bytes()))
     } else if let Ok(list) = reply.cast::<PyList>() {
-        let items = list.iter().map(|item| to_redis_reply(&item)).collect::<Result<_, _>>()?;
-        Ok(Value::Array(items))
+        let items: Result<_, _> = list.iter().map(|item| to_redis_reply(&item)).collect::<PyResult<_>>()?;
+        items.map(Value::Array)
     } else if reply.is_instance_of::<PyBaseException>() {
-        Err(to_error(reply))
+        Err(to_error(&type_name(reply), &reply.str()?.to_string_lossy()))
     } else if let Ok(number) = reply.extract() {
         Ok(Value::Int(number))
     } else {
         Err(Error::unusable_reply(&format_args!("unexpected reply of type {}", type_name(reply))))
-    }
+    })
 }
 
 /// Converts a client's exception to the error that a native connection would report.
-fn to_error(exception: &Bound<'_, PyAny>) -> Error {
-    let message = exception.to_string();
-    let class = type_name(exception);
-    let text = if message.is_empty() { &class } else { &message };
-    let error = Error::reply(text);
+fn to_error(class: &str, message: &str) -> Error {
+    let text = if message.is_empty() { class } else { message };
+    let error = Error::reply(&text);
     // redis-py strips the error code from these messages and raises a specific exception class instead.
-    match class.as_str() {
+    match class {
         "AuthenticationError" | "NoPermissionError" => Error::Denied(error.to_string().into()),
         "DataError" => Error::Reply(ReplyError::Unencodable(error.to_string().into())),
         _ if text.contains("CERTIFICATE") => Error::Denied(error.to_string().into()),
@@ -273,8 +274,4 @@ fn to_error(exception: &Bound<'_, PyAny>) -> Error {
         "MovedError" => Error::reply(&format_args!("MOVED {error}")),
         _ => error,
     }
-}
-
-fn type_name(object: &Bound<'_, PyAny>) -> String {
-    object.get_type().name().map(|name| name.to_string()).unwrap_or_default()
 }

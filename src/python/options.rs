@@ -108,6 +108,7 @@ impl Options {
     /// Rejects a TTL that was probably meant as milliseconds. `ttl` is the number that the caller passed.
     fn check_ttl_unit(&self, ttl: Object<'_, '_>) -> PyResult<()> {
         if self.renew && self.ttl >= SUSPICIOUS_TTL {
+            let ttl = ttl.str()?.to_string_lossy().into_owned();
             let why = "the unit is seconds, and a renewed lock does not need a long TTL";
             let fix = format!("pass timedelta(seconds={ttl}) if this is intended");
             return Err(PyValueError::new_err(format!("ttl={ttl} looks like milliseconds: {why}; {fix}")));
@@ -163,5 +164,5 @@ fn parse_owner(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
         }
     }
     let expected = format!("1 to {MAX_OWNER} bytes of printable text");
-    Err(PyValueError::new_err(format!("owner must be {expected}, not {}", short_repr(owner))))
+    Err(PyValueError::new_err(format!("owner must be {expected}, not {}", short_repr(owner)?)))
 }

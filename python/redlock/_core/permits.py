@@ -1,14 +1,13 @@
 """The names of a semaphore's permits."""
 
-from weakref import WeakValueDictionary
-
+from redlock._core.weak_cache import WeakCache
 from redlock._redlock import Permits, encode
 
 # The permits in use, by the arguments of `share_permits`. Many programs create a semaphore object for each call.
-_PERMITS: "WeakValueDictionary[object, Permits]" = WeakValueDictionary()
+_PERMITS: WeakCache[Permits] = WeakCache()
 
 
 def share_permits(prefix: bytes, name: object, count: int) -> Permits:
     """Return a semaphore's permits. The first is the lock ``name`` itself, so a mutex is a one-permit semaphore."""
     identity = (prefix, encode("name", name), count, isinstance(name, str))
-    return _PERMITS.get(identity) or _PERMITS.setdefault(identity, Permits(*identity))
+    return _PERMITS.get(identity, lambda: Permits(*identity))

@@ -5,7 +5,8 @@ import concurrent.futures
 import contextlib
 import copy
 from typing import Any
-from weakref import WeakValueDictionary
+
+from redlock._core.weak_cache import WeakCache
 
 # Seconds to wait for new credentials from the event loop before reusing the last ones. A renewal may be waiting.
 LOOP_TIMEOUT = 0.25
@@ -33,7 +34,7 @@ class SharedProvider:
         """Return the unique proxy for ``provider``, so that managers with the same provider share connections."""
         if isinstance(provider, SharedProvider):
             return provider
-        return _SHARED.setdefault(id(provider), SharedProvider(provider))
+        return _SHARED.get(id(provider), lambda: SharedProvider(provider))
 
     def get_credentials(self) -> Any:
         """Call the provider in the current thread, or in the event loop if the provider is async-only."""
@@ -79,4 +80,4 @@ class SharedProvider:
 
 
 # The proxies, by the `id` of their provider.
-_SHARED: WeakValueDictionary[int, SharedProvider] = WeakValueDictionary()
+_SHARED: WeakCache[SharedProvider] = WeakCache()
