@@ -8,7 +8,7 @@ use pyo3::types::{PyBool, PyDelta, PyDict, PyString};
 use pyo3::{PyTraverseError, PyVisit};
 
 use crate::lock_value::MAX_OWNER;
-use crate::python::arguments::{MAX_BYTES, Object, duration, encode, short_repr, wrong_type};
+use crate::python::arguments::{Object, duration, encode, short_repr, wrong_type};
 
 const NAMES: &str = "ttl, timeout, renew, min_hold, max_hold, fencing, owner, on_lost";
 
@@ -157,11 +157,9 @@ fn parse_owner(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
     if !owner.is_instance_of::<PyString>() {
         return Err(wrong_type("owner", "a str", owner));
     }
-    if owner.call_method0("isprintable")?.is_truthy()? {
-        let label = encode("owner", owner, MAX_BYTES)?;
-        if (1..=MAX_OWNER).contains(&label.len()) {
-            return Ok(label.into_owned());
-        }
+    let label = encode("owner", owner, MAX_OWNER)?;
+    if !label.is_empty() && owner.call_method0("isprintable")?.is_truthy()? {
+        return Ok(label.into_owned());
     }
     let expected = format!("1 to {MAX_OWNER} bytes of printable text");
     Err(PyValueError::new_err(format!("owner must be {expected}, not {}", short_repr(owner)?)))

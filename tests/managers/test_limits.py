@@ -13,6 +13,7 @@ from unittest import mock
 import pytest
 
 from redlock import QuorumUnavailable, Redlock
+from redlock._clients import urls
 from redlock.cli import durations, parser, servers
 from support.locks import with_long_timeout
 from support.readers import add_readers
@@ -92,6 +93,47 @@ def test_huge_argument_is_rejected_by_its_size(call):
     """Parsing it first would take seconds, and find the stray space."""
     with pytest.raises((ValueError, Warning), match="must be at most"):
         call(f"{URL}?password=".ljust(10 * MIB))
+
+
+@pytest.mark.parametrize(
+    "call, message",
+    [
+        (lambda: Redlock([URL], prefix="\u20ac" * 1100), "prefix must be at most 1024 bytes long, not 3300$"),
+        (lambda: in_memory().mutex("r", owner="\u20ac" * 300), "owner must be at most 256 bytes long, not 900$"),
+        (lambda: in_memory().mutex("r", owner="o" * 65 * MIB), "owner must be at most 256 bytes .* or more$"),
+        (lambda: in_memory().mutex("r" * 65 * MIB), "name must be at most 1048576 bytes"),
+        (lambda: in_memory().semaphore(b"r" * 65 * MIB, 2), "name must be at most 2048 bytes"),
+        (lambda: in_memory().mutex("r", timeout=10**400), "timeout must be between 0 and"),
+    ],
+)
+def test_message_has_true_size_and_own_limit(call, message):
+    with pytest.raises(ValueError, match=message):
+        call()
+
+
+def test_long_argument_gets_usage_error(capsys):
+    """This would hang if the search for a password took quadratic time."""
+    with pytest.raises(SystemExit):
+        parser.build().parse_known_args(["run", "r", "--ttl", "x" * MIB, "--", "true"])
+    assert "invalid duration" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    "check, start, repeated, end",
+    [
+        (urls.split_urls, "redis://h", " #", "@" + "h" * 500_000),
+        (urls.find_parse_error, "redis://", "h", ""),
+        (urls.find_parse_error, "redis://", ",h", "/@"),
+        (urls.find_parse_error, "redis://h/", "#", ""),
+        (urls.find_parse_error, "redis://h", "?password=", ""),
+        (urls.has_invalid_database, "redis://h", "/", "x"),
+        (urls._QUOTED_OR_LABELED.search, "", ".", ""),
+    ],
+    ids=["comment", "host", "hosts", "fragment", "options", "path", "label"],
+)
+def test_url_check_does_not_hang(check, start, repeated, end):
+    """A pattern that takes quadratic time would need an hour."""
+    assert bool(check(start + repeated * 250_000 + end)) == bool(check(start + repeated * 2 + end))
 
 
 def test_endless_input_is_rejected():

@@ -11,24 +11,27 @@ CANNOT_PARSE = (
     "(space as %20, comma as %2C, / as %2F, ? as %3F, # as %23, @ as %40, & as %26), and start the options with ?"
 )
 
-# A comment after a URL can't contain "@" or "://": it might be the rest of a password, or another server.
-_COMMENT = re.compile(r"^\s*#.*|\s#(?!.*(@|://)).*")
-_QUOTED_OR_LABELED = re.compile(r"^[^:]*[^\w+:][^:]*://|^[^?]*[\"'\u2019\u201d]$")
+# A URL can have a million characters, so each pattern must match any text in linear time.
+_COMMENT = re.compile(r"\s#")
+_QUOTED_OR_LABELED = re.compile(r"^[\w+]*[^\w+:][^:]*://|^[^?]*[\"'\u2019\u201d]$")
 # Matches a string that lists several servers. redis-py would ignore all but one.
 _SEVERAL_URLS = re.compile(
     r"\S\s*[\s,;|](redis|valkey|unix)[+\w]*://"  # a separator before another scheme
-    r"|^rediss?://([^/?#]*@)?[^/?#@]*(/\d*[\s,;|]*)?[\s,;|][^\s,;|?#@][^@]*$"  # or between hosts, or after the database
+    r"|^rediss?://([^/?#]*@)?(?=[^@]*$)"  # or, after the last "@",
+    r"[^/?#]*(/\d*[\s,;|]*)?[\s,;|][^\s,;|?#]"  # between hosts or after the database
 )
 # Matches a URL in which redis-py would read part of the password as the port, the database or an option.
 _SPLIT_PASSWORD = re.compile(
     r"""
-    ^(?![\w+]*unix://([^/?\#]*@)?/)[^/]*//[^/?\#]*  # after the host, unless a socket's path follows, an "@" is in:
+    ^(?![\w+]*unix://([^/?\#]*@)?/)[^/]*//          # unless the URL has a socket's path,
+    [^/?\#]*(?=[/?\#])                              # after the host, an "@" is in:
     ( /[^?]*@                                       # the path,
-    | .*\#.*@                                       # the fragment,
+    | [^\#]*\#.*@                                   # the fragment,
     | [^?]*\?([^&]*&)*(?!(\w*password|\w*name|ssl_\w+)=)[^&]*@  # or an option that does not take text
     )
     | ^[^/]*//[^/?]*/[^?]*password=                 # "&" instead of "?"
-    | \?.*password=.*(\#|&(?![a-z_]+=)[^&=]+=)      # "#" or "&" in a password option
+    | ^[^?]*\?(?:(?!password=).)*password=          # after the first password option:
+      .*(\#|&(?![a-z_]+=)[^&=]+=)                   # a "#", or an "&" that starts no option
     """,
     re.DOTALL | re.VERBOSE,
 )
@@ -39,9 +42,17 @@ def split_urls(text: str) -> list[str]:
     """Split ``text`` into URLs. A comma is a separator only before a scheme, because Sentinel URLs contain commas."""
     if len(text) > MAX_URLS_LENGTH:
         raise ValueError(f"the list of URLs must be at most {MAX_URLS_LENGTH} characters long")
-    lines = [_COMMENT.sub("", line) for line in text.replace("\ufeff", "").splitlines()]  # drop byte order marks
+    lines = [_strip_comment(line) for line in text.replace("\ufeff", "").splitlines()]  # drop byte order marks
     urls = [part.strip(",") for line in lines for part in re.split(r"\s|,(?=[\w+]+://)", line)]
     return [url for url in urls if url]
+
+
+def _strip_comment(line: str) -> str:
+    if line.lstrip().startswith("#"):
+        return ""
+    # A comment after a URL can't contain "@" or "://": it might be the rest of a password, or another server.
+    comment = _COMMENT.search(line, max(0, line.rfind("@"), line.rfind("://")))
+    return line[: comment.start()] if comment else line
 
 
 def find_parse_error(url: str) -> str | None:
@@ -54,7 +65,7 @@ def find_parse_error(url: str) -> str | None:
 def has_invalid_database(url: str) -> bool:
     """Return whether the path is not a number. redis-py would ignore it, or read ``/1/2`` as 12."""
     match = _PATH.match(url)
-    return bool(match and not re.fullmatch(r"/*\d*[/\s]*", unquote(match["path"])))
+    return bool(match and not re.fullmatch(r"(/*\d+)?[/\s]*", unquote(match["path"])))
 
 
 def find_url_error(url: str) -> str | None:
