@@ -3,11 +3,14 @@
 import functools
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
 from redlock._core.checks import check_async_function, check_finished, check_not_task
 from redlock._core.decorator import BaseDecorator
 from redlock._core.exceptions import LockContended
+
+if TYPE_CHECKING:
+    from redlock._core.mutex import BaseMutex
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -32,6 +35,7 @@ class AsyncDecorator(BaseDecorator[AbstractAsyncContextManager[object]]):
             except LockContended:
                 if lease or not self._skips:  # with a lease, the error came from a lock inside the function
                     raise
+            cast("BaseMutex[Any]", lock)._warn_if_nested()
             return None
 
         return wrapper

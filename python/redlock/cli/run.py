@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._core.exceptions import describe_loss
+from redlock._core.semaphore import split_permit
 from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
@@ -218,7 +219,8 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
 
 def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
     lock_value = lease.key.decode()
-    holders = f"{digest(lease.key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
+    key, _ = split_permit(lease._state.names[0])
+    holders = f"{digest(lease.key)} {digest(key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": lock_value, "REDLOCK_HOLDERS": holders}
     for inherited in ("REDLOCK_TOKEN", "REDLOCK_PERMIT"):  # from an enclosing `redlock run`
         environment.pop(inherited, None)
