@@ -6,16 +6,18 @@ import asyncio
 import contextlib
 import contextvars
 import gc
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 import pytest
 
-from redlock import LockContended, LockLost, Redlock
+from redlock import AsyncRedlock, LockContended, LockLost, Redlock
 from redlock.testing import MemoryServers
 from support.locks import HANG_TIMEOUT, amanager, held, manager
 from support.loops import run
+from support.programs import Program
 from support.servers import wait_until
 
 KINDS = {
@@ -389,3 +391,87 @@ def test_manual_exit_does_not_release_lost_with_block(masters):
         lease = contextvars.Context().run(mutex.__enter__)
         contextvars.Context().run(mutex.__exit__, None, None, None)
         assert (lease.remaining, lease.lost.is_set()) == (0, False)
+
+
+# -- sys.exit() --------------------------------------------------------------------------------------------------------
+
+
+class Shutdown(SystemExit):
+    """Like Celery's `WorkerShutdown`, which its worker catches by class."""
+
+
+def in_block(servers, body):
+    with Redlock(servers).mutex("r"):
+        body()
+
+
+def in_exit_stack(servers, body):
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(Redlock(servers).semaphore("r", 2).acquire())
+        body()
+
+
+def in_decorated(servers, body):
+    Redlock(servers).skip_if_locked("r")(body)()
+
+
+def in_async_block(servers, body):
+    async def main():
+        try:
+            async with AsyncRedlock(servers).mutex("r"):
+                body()
+        except SystemExit as error:
+            return error
+
+    raise asyncio.run(main())
+
+
+@pytest.mark.parametrize("enter", [in_block, in_exit_stack, in_decorated, in_async_block])
+@pytest.mark.parametrize("is_lost", [False, True])
+@pytest.mark.parametrize("args", [(), (None,), (0,), (False,), (3,), ("message",), ([],)], ids=str)
+def test_successful_exit_fails_after_loss(enter, is_lost, args):
+    servers = MemoryServers()
+
+    def body():
+        if is_lost:
+            servers.lose("r")
+        raise Shutdown(*args)
+
+    with pytest.raises(Shutdown) as caught:
+        enter(servers, body)
+    if is_lost and args in [(), (None,), (0,), (False,)]:
+        assert caught.value.code.startswith("lock 'r")
+        assert " is not held: " in caught.value.code
+        assert str(caught.value) == caught.value.code
+    else:
+        assert (caught.value.code, caught.value.args) == (SystemExit(*args).code, args)
+
+
+def test_exit_after_early_release_succeeds():
+    with pytest.raises(SystemExit) as caught, Redlock(MemoryServers()).mutex("r") as lease:
+        sys.exit(lease.release())
+    assert caught.value.code is None
+
+
+EXITING_LEADER = """
+from redlock import LockLost
+dlm = Redlock([sys.argv[1]])
+while True:
+    try:
+        with dlm.mutex("r", renew=False):
+            if fork() == 0:
+                sys.exit(0)
+            say(os.wait()[1])
+            dlm.force_release("r")
+            sys.exit(0)
+    except LockLost:
+        say("ignored the shutdown")
+"""
+
+
+@pytest.mark.linux("fork")
+def test_exit_code_reports_loss_but_not_in_forked_child(masters):
+    with Program(EXITING_LEADER, masters(1)[0].url) as program:
+        code, out, err = program.finish()
+    assert (code, out) == (1, "0\n")
+    assert err.startswith("lock 'r' is not held: ")
