@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import abc
 import asyncio
 import contextlib
 import functools
@@ -155,3 +156,28 @@ def test_decorator_accepts_function_that_wraps_itself(servers):
     dlm = manager(servers)
     job.__wrapped__ = job
     assert dlm.mutex("r")(job)()
+
+
+@pytest.mark.parametrize("make", [manager, amanager])
+def test_decorator_rejects_class(servers, make):
+    class Command(abc.ABC):  # noqa: B024 - has a metaclass
+        pass
+
+    for decorator in (make(servers).mutex("r"), make(servers).skip_if_locked("r")):
+        with pytest.raises(TypeError, match="only its constructor would hold the lock; decorate the method"):
+            decorator(Command)
+
+
+def test_decorator_accepts_constructor_and_factories(servers):
+    lock, seen = manager(servers).mutex("r"), []
+
+    class Job:
+        def __init__(self):
+            seen.append(lock.locked())
+
+    class LockedJob(Job):
+        __init__ = lock(Job.__init__)
+
+    for create in (LockedJob, lock(functools.partial(Job)), lock(functools.cache(Job))):
+        assert isinstance(create(), Job)
+    assert seen == [True] * 3

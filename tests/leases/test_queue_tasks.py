@@ -12,6 +12,7 @@ import pytest
 import redis
 
 from support.locks import amanager, manager
+from support.programs import run as run_program
 from support.tools import require_modules
 
 pytestmark = pytest.mark.check
@@ -21,7 +22,7 @@ WRONG_ORDER = r"workers would run it without the lock.* below the task's decorat
 
 @pytest.fixture(autouse=True)
 def _packages():
-    require_modules("celery", "dramatiq", "huey", "procrastinate", "rq", "taskiq")
+    require_modules("celery", "django", "dramatiq", "huey", "procrastinate", "rq", "taskiq")
 
 
 class Queue(NamedTuple):
@@ -210,3 +211,55 @@ def test_other_callables_hold_lock(masters):
     for function in accepted:
         manager([server]).mutex("r")(function)()
     assert runs(server) == [True] * len(accepted)
+
+
+# Django's settings are global, so these run in a process of their own.
+DJANGO = """
+import asyncio, functools, django, pytest
+from django.conf import settings
+from redlock import AsyncRedlock
+
+settings.configure(
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    HUEY={"huey_class": "huey.MemoryHuey", "immediate": True},
+)
+django.setup()
+dlm, adlm = Redlock([sys.argv[1]]), AsyncRedlock([sys.argv[1]])
+lock = dlm.mutex("r")
+
+def job(*args, **options):
+    say(dlm.locked("r"))
+"""
+
+ON_COMMIT_TASK = """
+from huey.contrib.djhuey import close_db, on_commit_task
+
+task = on_commit_task(name="unlocked")(job)
+for each in (task, functools.wraps(task)(lambda: None), close_db(task)):
+    with pytest.raises(TypeError, match="Huey task.* below the task's decorator"):
+        lock(each)
+on_commit_task(name="locked")(lock(job))()
+lock(task.call_local)()
+lock(close_db(job))()
+"""
+
+COMMAND = """
+from django.core.management import BaseCommand, call_command
+from django.utils.decorators import method_decorator
+
+def command(handle):
+    return type("Command", (BaseCommand,), {"handle": handle})
+
+with pytest.raises(TypeError, match="a Django command's handle"):
+    lock(command(job))
+call_command(command(lock(job))())
+call_command(method_decorator(lock, name="handle")(command(job))())
+"""
+
+
+def test_huey_on_commit_task(masters):
+    assert run_program(DJANGO + ON_COMMIT_TASK, masters(1)[0].url).split() == ["True"] * 3
+
+
+def test_django_command(masters):
+    assert run_program(DJANGO + COMMAND, masters(1)[0].url).split() == ["True"] * 2

@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
-from redlock._core.checks import check_async_function, check_finished, check_not_task
+from redlock._core.checks import check_async_function, check_finished, check_lockable
 from redlock._core.decorator import BaseDecorator
 from redlock._core.exceptions import LockContended
 
@@ -21,7 +21,7 @@ class AsyncDecorator(BaseDecorator[AbstractAsyncContextManager[object]]):
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
         """Decorate a coroutine function. See :meth:`AsyncMutex.__call__` for the exceptions raised."""
-        check_not_task(function)
+        check_lockable(function)
         check_async_function(function)
         self._check_name(function)
 

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
-from redlock._core.checks import check_finished, check_not_task, check_plain_function
+from redlock._core.checks import check_finished, check_lockable, check_plain_function
 from redlock._core.decorator import BaseDecorator
 from redlock._core.exceptions import LockContended
 
@@ -21,7 +21,7 @@ class Decorator(BaseDecorator[AbstractContextManager[object]]):
 
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a function. See :meth:`Mutex.__call__` for the exceptions raised."""
-        check_not_task(function)
+        check_lockable(function)
         check_plain_function(function)
         self._check_name(function)
 
