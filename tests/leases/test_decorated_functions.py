@@ -137,6 +137,28 @@ def test_decorator_rejects_lazy_result(servers, function):
     nothing_left(servers)
 
 
+def test_decorator_returns_finished_future(servers):
+    @manager(servers).mutex("r")
+    def job():
+        with ThreadPoolExecutor() as pool:
+            return pool.submit(int, "7")
+
+    @amanager(servers).mutex("r")
+    async def async_job():
+        task = asyncio.create_task(asyncio.sleep(0, 7))
+        await task
+        return task
+
+    assert job().result() == asyncio.run(async_job()).result() == 7
+
+
+@pytest.mark.parametrize("attributes", [{}, {"done": False}, {"done": lambda _: None}])
+def test_decorator_rejects_future_of_unknown_state(servers, attributes):
+    future = type("Promise", (), {"add_done_callback": print, **attributes})()
+    with pytest.raises(TypeError, match="after the lock is released"):
+        manager(servers).mutex("r")(lambda: future)()
+
+
 # -- tasks of queues; `test_queue_tasks.py` has the real ones ----------------------------------------------------------
 
 
