@@ -263,3 +263,30 @@ def test_huey_on_commit_task(masters):
 
 def test_django_command(masters):
     assert run_program(DJANGO + COMMAND, masters(1)[0].url).split() == ["True"] * 2
+
+
+ASYNC_VIEW = """
+from django.http import HttpResponse
+from django.test import RequestFactory
+from django.utils.decorators import method_decorator
+from django.views import View
+
+async def get(self, request):
+    job()
+    return HttpResponse()
+
+def view(get):
+    return type("Page", (View,), {"get": get})
+
+def request(view):
+    asyncio.run(view.as_view()(RequestFactory().get("/")))
+
+for each in (lock, adlm.mutex("r")):
+    with pytest.raises(TypeError, match="directly above the async def"):
+        request(view(method_decorator(each)(get)))
+request(view(adlm.mutex("r")(get)))
+"""
+
+
+def test_advice_for_async_django_view_can_be_followed(masters):
+    assert run_program(DJANGO + ASYNC_VIEW, masters(1)[0].url).split() == ["True"]
