@@ -27,11 +27,15 @@ import signal
 import subprocess
 import sys
 import termios
+import time
 from collections import Counter
 from pathlib import Path
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
+from redlock.cli.supervisor import Supervisor
 from support.command import WORDS, environment, urls
 from support.locks import HANG_TIMEOUT, held, nothing_left, occupy
 from support.processes import is_gone, state, wait_until_listening
@@ -332,10 +336,33 @@ def test_second_sigterm_goes_to_group(masters, tmp_path):
     with idle_parent(masters(1), tmp_path) as job:
         job.run.terminate()
         assert_only_command_was_asked(job)
+        time.sleep(0.5)  # or it would be the same request
         job.run.terminate()
         job.wait_for_signals(ONE_SIGTERM)
         end_command(job)
         assert_worker_finishes_after_one_sigterm(job, 0)
+
+
+@pytest.mark.parametrize("seconds, forwarded", [([0, 0.01], 1), ([0, 0.5], 2), ([0, 0.3, 0.6, 0.9], 2)])
+def test_sigterm_within_half_a_second_is_same_request(monkeypatch, seconds, forwarded):
+    child, options = mock.Mock(), SimpleNamespace(name="r", kill_after=1, max_hold=None)
+    supervisor = Supervisor(None, child, mock.Mock(**{"_state.ttl": 30}), options, None)
+    for second in seconds:
+        monkeypatch.setattr("redlock.cli.supervisor.now", lambda second=second: second)
+        supervisor._forward_sigterm()
+    assert child.forward_signal.call_count == forwarded
+
+
+@pytest.mark.timing
+def test_repeated_sigterm_does_not_reach_workers(masters, tmp_path):
+    """As when a supervisor signals the group of `uv run redlock run`, and uv forwards that signal too."""
+    with idle_parent(masters(1), tmp_path) as job:
+        job.run.terminate()
+        wait_until(lambda: "asked" in job.errors())
+        job.run.terminate()
+        time.sleep(0.2)
+        assert_only_command_was_asked(job)
+        assert job.errors().count("asked") == 1
 
 
 @pytest.mark.parametrize("has_terminal", [True, False])

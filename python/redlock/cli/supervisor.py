@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 _WATCHDOG_DELAY = 0.5
 _KILL_TIMEOUT = 0.5  # seconds that the release waits for SIGKILL to take effect
 _EXPLAIN_DELAY = 1.0  # seconds after which a wait for the rest of the group is explained
+# Seconds in which another SIGTERM is the same request. A signal to the group of `uv run redlock run` arrives twice.
+_REPEAT_WINDOW = 0.5
 
 # The endings after which the rest of the group is terminated, and how each is reported.
 _UNEXPECTED_ENDINGS = {
@@ -77,6 +79,7 @@ class Supervisor:
         self._phase = _Phase.RUNNING
         self._due_at: float | None = None  # when the phase takes its next step, if it has one
         self._cause: Cause | None = None
+        self._sigterm_at = -inf  # when this process last forwarded SIGTERM
 
     def wait(self, signals: Signals) -> Exit:
         """Forward signals to the job until it no longer needs the lock."""
@@ -91,9 +94,10 @@ class Supervisor:
             if child.is_stopped:  # resume the child only after checking the lease
                 child.resume()
             for number in signals.wait(self._time_until_next_check()):
-                child.forward_signal(number)
-                if number == signal.SIGTERM and self._phase is _Phase.TERMINATING and self._cause is None:
-                    self._drain()  # what looked like a crash was the start of a shutdown
+                if number == signal.SIGTERM:
+                    self._forward_sigterm()
+                else:
+                    child.forward_signal(number)
             child.reap()
 
         if self._phase in {_Phase.TERMINATING, _Phase.KILLING}:
@@ -101,6 +105,14 @@ class Supervisor:
         elif self._has_watchdog_fired():
             self._cause = "max-hold"
         return Exit(child.exit_code, self._cause)
+
+    def _forward_sigterm(self) -> None:
+        if now() < self._sigterm_at + _REPEAT_WINDOW:
+            return
+        self._sigterm_at = now()
+        self._child.forward_signal(signal.SIGTERM)
+        if self._phase is _Phase.TERMINATING and self._cause is None:
+            self._drain()  # what looked like a crash was the start of a shutdown
 
     def _has_survivors(self) -> bool:
         """Return whether the job goes on after the child's exit. A script can exit long before its workers."""
