@@ -158,9 +158,20 @@ fn parse_owner(owner: Object<'_, '_>) -> PyResult<Vec<u8>> {
         return Err(wrong_type("owner", "a str", owner));
     }
     let label = encode("owner", owner, MAX_OWNER)?;
-    if !label.is_empty() && owner.call_method0("isprintable")?.is_truthy()? {
+    let visible = String::from_utf8_lossy(&label).replace(is_space_or_joiner, "");
+    if !label.is_empty() && PyString::new(owner.py(), &visible).call_method0("isprintable")?.is_truthy()? {
         return Ok(label.into_owned());
     }
     let expected = format!("1 to {MAX_OWNER} bytes of printable text");
     Err(PyValueError::new_err(format!("owner must be {expected}, not {}", short_repr(owner)?)))
+}
+
+/// Returns whether `character` is a space or a zero-width joiner or non-joiner. People's names contain those, but Python
+/// calls them unprintable.
+const fn is_space_or_joiner(character: char) -> bool {
+    matches!(
+        character,
+        '\u{a0}' | '\u{1680}' | '\u{2000}'
+            ..='\u{200a}' | '\u{200c}' | '\u{200d}' | '\u{202f}' | '\u{205f}' | '\u{3000}'
+    )
 }
