@@ -7,8 +7,12 @@ import contextlib
 import io
 import json
 import re
+import shutil
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import redis
@@ -802,13 +806,47 @@ def test_tls_remedy_rejects_certificate_for_another_host(masters, make_tls_proxy
     assert "invalid peer certificate" in str(assert_refused(Redlock([f"{impostor.url}?{query}"]), timeout=HANG_TIMEOUT))
 
 
-def test_redlock_py_installation_is_error(tmp_path, monkeypatch):
-    other = tmp_path / "redlock_py-1.0.8.dist-info"
-    other.mkdir()
-    (other / "METADATA").write_text("Metadata-Version: 2.1\nName: redlock-py\nVersion: 1.0.8\n")
-    assert judged("installed") == []
+def install(folder, name, **files):
+    info = folder / f"{name.replace('-', '_')}-1.0.8.dist-info"
+    info.mkdir()
+    (info / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: 1.0.8\n")
+    for file, content in files.items():
+        (info / file).write_bytes(content)
+
+
+@pytest.mark.parametrize(
+    "name, files, is_rival",
+    [
+        ("redlock-py", {"RECORD": b"redlock/__init__.py,,\n"}, True),
+        ("anything", {"RECORD": b"bin/x,,\r\nredlock/__init__.py,,\r\n"}, True),
+        ("from-debian", {"top_level.txt": b"redlock\n"}, True),
+        (
+            "redlock-py",
+            {"RECORD": b"redlock_py-1.0.8.dist-info/RECORD,,\n"},
+            False,
+        ),  # the migration guide's placeholder
+        ("vendoring", {"RECORD": b"vendoring/redlock/__init__.py,,\n"}, False),
+        ("plugin", {"RECORD": b"redlock/plugin.py,,\n"}, False),
+        ("damaged", {"RECORD": b"\xff"}, False),
+        ("redlock_rs", {"RECORD": b"redlock/__init__.py,,\n"}, False),
+    ],
+)
+def test_other_redlock_package_is_error(tmp_path, monkeypatch, name, files, is_rival):
+    install(tmp_path, name, **files)
     monkeypatch.syspath_prepend(tmp_path)
-    assert judged("installed") == [("error", None)]
+    errors = [each for each in run_check("installed") if each.level != "ok"]
+    assert [(each.level, each.message) for each in errors] == [("error", f"{name} 1.0.8 is also installed")] * is_rival
+    assert all(f"`pip uninstall {name} redlock-rs`" in each.remedy for each in errors)
+
+
+def test_cli_names_package_that_overwrote_it(tmp_path):
+    shutil.copytree(Path(checks.__file__).parent, tmp_path / "redlock/cli")
+    (tmp_path / "redlock/__init__.py").write_text("__all__ = ['AsyncRedlock']\nAsyncRedlock = object")
+    install(tmp_path, "redlock-ng", RECORD=b"redlock/__init__.py,,\n")
+    script = [sys.executable, "-c", "from redlock.cli import main"]
+    result = subprocess.run(script, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert result.returncode == 2
+    assert re.match("error: redlock-ng has overwritten .*\n.*`pip uninstall redlock-ng redlock-rs`", result.stderr)
 
 
 # -- output ------------------------------------------------------------------------------------------------------------

@@ -1,19 +1,22 @@
 """The ``redlock`` CLI. The only public name is :func:`main`, as in redlock-py.
 
-Installing redlock-py after this library overwrites ``redlock/__init__.py`` and adds ``redlock/cli.py``. Python prefers
-a package to a module of the same name, so this package is still imported and can report the broken installation.
+Installing another ``redlock`` package after this one overwrites ``redlock/__init__.py``. redlock-py also adds
+``redlock/cli.py``, but Python prefers a package to a module, so this one can still report the broken installation.
 """
 
 import sys
 
 import redlock
-from redlock.cli.reinstall import REINSTALL
 
 __all__ = ["main"]
 
-if "AsyncRedlock" not in getattr(redlock, "__all__", ()):
+if "_threads" not in vars(redlock):  # our `__init__.py` imports that subpackage
+    from redlock.cli.reinstall import describe_fix, find_rivals
+
+    _rivals = find_rivals()
     sys.stderr.write(
-        f"error: the redlock-py or redlock package has overwritten the files of redlock-rs\nTo fix this, {REINSTALL}\n"
+        f"error: {' or '.join(_rivals) or 'another package'} has overwritten the files of redlock-rs\n"
+        f"To fix this, {describe_fix(_rivals)}\n"
     )
     sys.exit(2)  # the exit code of `redlock doctor` for an error
 
