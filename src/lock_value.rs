@@ -49,6 +49,14 @@ pub fn holder(owner: &[u8], host: &str, pid: u32) -> Vec<u8> {
     [owner, separator, TAG, &host, b"/", pid.to_string().as_bytes(), b"/"].concat()
 }
 
+/// Returns a prefix from [`holder`] without its owner. An empty prefix stays empty.
+#[must_use]
+pub fn without_owner(holder: &[u8]) -> &[u8] {
+    // Count the slashes from the end, because an owner may contain some: the third is the last byte of the tag.
+    let mut slashes = (0..holder.len()).filter(|&index| holder[index] == b'/');
+    slashes.nth_back(2).map_or(holder, |end_of_tag| &holder[(end_of_tag + 1).saturating_sub(TAG.len())..])
+}
+
 /// Builds a lock value from the `holder` prefix, the Unix time in milliseconds, `/` and the `unique` part.
 ///
 /// If `holder` is empty, returns only `unique`, as in redlock-py.
@@ -107,6 +115,14 @@ mod tests {
         assert_eq!(lock_value(&holder(b"", "web-1.lan", 7)), b"redlock/web-1.lan/7/1500/k");
         assert_eq!(lock_value(&holder(b"worker", "a/b c", 7)), b"worker:redlock/a_b_c/7/1500/k");
         assert_eq!(lock_value(b""), b"k");
+    }
+
+    #[test]
+    fn owner_can_be_removed() {
+        for owner in [&b""[..], b"worker", b"a:redlock/b/1/"] {
+            assert_eq!(without_owner(&holder(owner, "redlock", 7)), b"redlock/redlock/7/");
+        }
+        assert_eq!(without_owner(b""), b"");
     }
 
     #[test]

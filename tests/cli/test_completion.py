@@ -20,6 +20,7 @@ LINES = {
     "redlock --quiet lock --retry-c": "redlock --quiet lock --retry-count ",
     "redlock run r --max": "redlock run r --max-hold ",
     "redlock status --pre": "redlock status --prefix ",
+    "redlock unlock --force r --ho": "redlock unlock --force r --holder ",
     "redlock completion f": "redlock completion fish ",
     "redlock --urls-file _redl": "redlock --urls-file _redlock",
     "redlock run r --wait 1h -- whoa": "redlock run r --wait 1h -- whoami ",

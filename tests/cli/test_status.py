@@ -14,8 +14,8 @@ import pytest
 
 from redlock.cli import status
 from support.command import command, urls
-from support.locks import TTL, held, manager, nothing_left, warm
-from support.servers import wait_until
+from support.locks import TTL, held, manager, nothing_left, occupy, warm
+from support.servers import queue_key, wait_until
 
 pytestmark = pytest.mark.one_python
 
@@ -39,7 +39,9 @@ def test_status_shows_holder_and_acquisition_time(servers, dlm, run, run_json):
         assert (facts["holders"][0]["pid"], 0 < facts["remaining"] <= 30) == (os.getpid(), True)
         code, out, err = run(*urls(servers), "status", "r")
         assert (code, err) == (0, "")
-        assert re.fullmatch(rf"r: held by worker-7 \({ME}\) {SINCE}, \d+\.\ds left, on 3 of 3 servers\n", out)
+        details = rf"\d+\.\ds left, on 3 of 3 servers, digest {facts['holders'][0]['digest']}"
+        assert re.fullmatch(rf"r: held by worker-7 \({ME}\) {SINCE}, {details}\n", out)
+        assert facts["waiters"] == []
         assert lease.key[-22:].decode() not in out + str(facts) + run(*urls(servers), "list")[1]
     assert run_json(*urls(servers), "status", "r") == (1, {"name": "r", "held": False, "holders": []})
     assert run(*urls(servers), "status", "r") == (1, "r: free\n", "")
@@ -50,10 +52,27 @@ def test_waiter_count_is_labeled_as_processes(servers, run):
     _, key, _ = run(*urls(servers), "lock", "r", "5m")
     with command(*urls(servers), "run", "r", "--wait=forever", "--", "true") as waiting:
         assert waiting.stderr.readline().endswith("; waiting\n")
-        wait_until(lambda: run(*urls(servers), "status", "r")[1].endswith("; 1 process waiting\n"))
+        wait_until(lambda: run(*urls(servers), "status", "r")[1].partition("\n")[0].endswith("; 1 process waiting"))
         wait_until(lambda: " 1 process " in run(*urls(servers), "list")[1])
         run(*urls(servers), "unlock", "r", key.strip())
         assert waiting.wait(timeout=60) == 0
+
+
+def test_status_lists_waiters(masters, run, run_json):
+    (server,) = masters(1)
+    occupy([server], value="k" * 22)
+    server.admin.zadd(queue_key("r"), {"w:0:redlock/web-1/7/1500/k": -2, "\x1b[2J": -1})
+    head, first, second = run(*urls([server]), "status", "r")[1].splitlines()
+    assert head.endswith("; 2 processes waiting")
+    assert re.fullmatch(r"  waiter 1: web-1:7 since 1970-01-01 00:00:01 UTC \(\w+ ago\)", first)
+    assert second == "  waiter 2: an unknown process"
+
+    (listed,) = run_json(*urls([server]), "list")[1]["locks"]
+    for facts in (listed, run_json(*urls([server]), "status", "r")[1]):
+        known, unknown = facts["waiters"]
+        assert known.pop("age") > 10**9
+        assert known == {"host": "web-1", "pid": 7, "since": "1970-01-01T00:00:01.500000+00:00"}
+        assert unknown == {"host": None, "pid": None, "since": None, "age": None}
 
 
 @pytest.mark.parametrize("words", [["status", "r"], ["list"]])

@@ -176,6 +176,7 @@ def test_name_with_stray_braces_has_queue(cluster, name, caplog):
     with ThreadPoolExecutor() as pool, dlm.mutex(name):
         waiter = pool.submit(take, dlm, name)
         wait_until(lambda: dlm.status(name).waiting)
+        wait_until(lambda: [each.host for each in dlm.status(name).waiters] == [dlm.status(name).holders[0].host])
     waiter.result().release()
     nothing_left(cluster.nodes)
     assert "unavailable" not in caplog.text
@@ -835,6 +836,9 @@ def test_custom_cluster_client_inspects_and_frees_semaphore(custom_cluster_manag
     dlm = custom_cluster_manager
     leases = [dlm.semaphore(name, 3, renew=False).acquire() for _ in range(3)]
     assert sorted(holder.permit for holder in dlm.status(name).holders) == [1, 2, 3]
+    second = next(holder for holder in dlm.status(name).holders if holder.permit == 2)
+    assert dlm.force_release(name, holder=second) is True
+    assert sorted(holder.permit for holder in dlm.status(name).holders) == [1, 3]
     assert dlm.force_release(name) is True
     nothing_left(cluster.nodes)
     assert "cannot grant locks" not in caplog.text

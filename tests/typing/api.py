@@ -36,6 +36,7 @@ from redlock import (
     Semaphore,
     ServerStats,
     Stats,
+    Waiter,
     __version__,
 )
 from redlock.cli import main
@@ -281,6 +282,10 @@ for status in manager.locks("orders:*", on_progress=print):
     assert_type(status.since, datetime | None)
     assert_type(status.remaining, float | None)
     assert_type(status.holders[0].pid, int | None)
+    assert_type(status.waiters, tuple[Waiter, ...])
+    assert_type(status.waiters[0].age, float | None)
+    assert_type(manager.force_release("name", holder=status.holders[0]), bool)
+manager.force_release("name", holder=None)  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
 
 stats = manager.stats()
 assert_type(stats, Stats)
@@ -333,6 +338,7 @@ async def questions() -> None:
         assert_type(adlm, AsyncRedlock)
         assert_type(await adlm.locked("name"), bool)
         assert_type(await adlm.force_release("name"), bool)
+        assert_type(await adlm.force_release("name", holder="3f9a1c0e7b2d4856"), bool)
         assert_type(await adlm.status("name"), LockStatus | None)
         assert_type(await adlm.locks(), list[LockStatus])
         assert_type(adlm.stats(), Stats)

@@ -31,6 +31,7 @@ class Stats:
         extended: The number of successful extensions and renewals.
         lost: The number of leases that were lost before being released.
         released: The number of leases released in time, plus locks released with ``unlock()``.
+            ``force_release()`` does not count.
         unanswered_releases: The number of releases that a majority did not confirm in time. These are retried in the
             background.
         held: The number of leases currently held.

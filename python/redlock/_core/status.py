@@ -8,7 +8,15 @@ from datetime import datetime, timezone
 from typing import Any, Literal, NamedTuple
 
 from redlock._core.types import digest
-from redlock._redlock import LEASE_PATTERN, PLAIN_PATTERN, RELEASED_SUFFIX, SHARED_MARKER, Outcome, printable
+from redlock._redlock import (
+    LEASE_PATTERN,
+    PLAIN_PATTERN,
+    RELEASED_SUFFIX,
+    SHARED_MARKER,
+    Outcome,
+    printable,
+    short_repr,
+)
 
 _LEASE_VALUE = re.compile(LEASE_PATTERN)
 _PLAIN_VALUE = re.compile(PLAIN_PATTERN)
@@ -47,8 +55,8 @@ class Holder(NamedTuple):
         remaining: Seconds until a majority no longer has the lock, unless it is renewed, or ``None`` if the key never
             expires.
         servers: The number of servers on which this holder was found.
-        digest: 16 hexadecimal digits that differ for each acquisition, or ``None`` for a foreign key. The lock value
-            itself is not exposed, because any client could use it to release the lock.
+        digest: 16 hexadecimal digits that differ for each acquisition, or ``None`` for a foreign key. Accepted by
+            :meth:`Redlock.force_release`. The lock value itself is not exposed, because it proves ownership.
         type: The Redis type of the key, such as ``"string"`` or ``"hash"``, or ``None`` if the server does not report
             it.
     """
@@ -67,10 +75,7 @@ class Holder(NamedTuple):
     @property
     def age(self) -> float | None:
         """Seconds since the lock was acquired, or ``None`` if unknown. Subject to clock skew between the two hosts."""
-        if not self.since:
-            return None
-        elapsed = datetime.now(timezone.utc) - self.since
-        return max(0.0, elapsed.total_seconds())
+        return _age(self.since)
 
     def __str__(self) -> str:
         """Return the owner, host and process ID, or a description of the key if those are unknown."""
@@ -85,6 +90,30 @@ class Holder(NamedTuple):
         return f"{printable(self.owner)} ({process})" if self.owner else process
 
 
+class Waiter(NamedTuple):
+    """One process or event loop in a lock's wait queue.
+
+    Attributes:
+        host: The waiter's machine or container name. All fields are ``None`` if the waiter did not identify itself.
+        pid: The waiter's process ID on that host.
+        since: When it joined the queue, in UTC, according to its own clock. All its waiting calls share one
+            position, and it rejoins after each turn, so a single call may have waited for more or less time.
+    """
+
+    host: str | None
+    pid: int | None
+    since: datetime | None
+
+    @property
+    def age(self) -> float | None:
+        """Seconds since joining the queue, or ``None`` if unknown. Subject to clock skew between the two hosts."""
+        return _age(self.since)
+
+    def __str__(self) -> str:
+        """Return the host and process ID, if known."""
+        return "an unknown process" if self.host is None else f"{self.host}:{self.pid}"
+
+
 class LockStatus(NamedTuple):
     """The status of a held lock, or of a semaphore with at least one permit held.
 
@@ -96,8 +125,11 @@ class LockStatus(NamedTuple):
         remaining: Seconds until the oldest holder's lock expires, unless it is renewed, or ``None`` if it never
             expires.
         waiting: The number of waiting processes. All threads in a process count as one waiter, as does each event loop.
+            Custom clients and in-memory servers do not use the queue, and report 0.
         servers: The number of servers on which the oldest holder was found.
         holders: All holders, oldest first. Only semaphores and read locks can have more than one.
+        waiters: The first 100 of the ``waiting`` processes, in queue order, from the server that lists the most. A dead
+            process can stay listed for about two seconds. Empty without the ``ZRANGE`` permission.
     """
 
     name: Any
@@ -107,9 +139,12 @@ class LockStatus(NamedTuple):
     waiting: int
     servers: int
     holders: tuple[Holder, ...]
+    waiters: tuple[Waiter, ...] = ()
 
     @classmethod
-    def _from_holders(cls, name: Any, holders: Iterable[Holder], waiting: int) -> "LockStatus":
+    def _from_holders(
+        cls, name: Any, holders: Iterable[Holder], waiting: int, tickets: Iterable[bytes]
+    ) -> "LockStatus":
         oldest, *others = sorted(holders, key=lambda holder: (oldest_first(holder), holder.permit))
         process = None if oldest.host is None else f"{oldest.host}:{oldest.pid}"
         return cls(
@@ -120,7 +155,46 @@ class LockStatus(NamedTuple):
             waiting=waiting,
             servers=oldest.servers,
             holders=(oldest, *others),
+            waiters=tuple(_build_waiter(ticket) for ticket in tickets),
         )
+
+
+def _age(since: datetime | None) -> float | None:
+    if not since:
+        return None
+    elapsed = datetime.now(timezone.utc) - since
+    return max(0.0, elapsed.total_seconds())
+
+
+def _parse_since(fields: re.Match[bytes]) -> datetime:
+    return datetime.fromtimestamp(int(fields["since_ms"]) / 1000, timezone.utc)
+
+
+def _build_waiter(ticket: bytes) -> Waiter:
+    """Describe the owner of a ticket, which looks like a lease's value with the queue's own fields as its ``owner``."""
+    fields = _LEASE_VALUE.fullmatch(ticket)
+    if not fields:
+        return Waiter(host=None, pid=None, since=None)
+    return Waiter(host=fields["host"].decode(), pid=int(fields["pid"]), since=_parse_since(fields))
+
+
+def parse_digest(holder: object) -> str:
+    """Return the digest that identifies ``holder``, which is a :class:`Holder` or a digest as a person may paste it."""
+    if isinstance(holder, Holder):
+        if holder.digest is None:
+            raise ValueError(f"holder has no digest, because it is {holder}")
+        return holder.digest
+    if not isinstance(holder, str):
+        raise TypeError(f"holder must be a Holder from status().holders, or its digest, not {type(holder).__name__}")
+    text = holder.strip().lower()
+    if not re.fullmatch("[0-9a-f]{16}", text):
+        raise ValueError(f"holder must be a digest of 16 hexadecimal digits, not {short_repr(holder)}")
+    return text
+
+
+def digest_of(entry: Entry) -> str | None:
+    """Return the :attr:`Holder.digest` of an entry, or ``None`` if it has no value."""
+    return None if entry.value is None else digest(entry.value.removesuffix(RELEASED_SUFFIX))
 
 
 def list_entries(outcome: Outcome) -> list[Entry]:
@@ -213,7 +287,7 @@ def _build_holder(value: bytes | None, copies: Sequence[Entry], quorum: int) -> 
         owner=fields["owner"].decode(errors="replace") if fields["owner"] else None,
         host=fields["host"].decode(),
         pid=int(fields["pid"]),
-        since=datetime.fromtimestamp(int(fields["since_ms"]) / 1000, timezone.utc),
+        since=_parse_since(fields),
         digest=digest(value),
     )
 

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterator
     from typing import Any
 
-    from redlock import Holder, LockStatus
+    from redlock import Holder, LockStatus, Waiter
 
 PROGRESS_DELAY = 0.5  # seconds before progress is first shown
 PROGRESS_INTERVAL = 0.1  # seconds between updates
@@ -40,7 +40,9 @@ def status(options: argparse.Namespace) -> int:
             key, name = printable(options.prefix + options.name), printable(options.name.removeprefix(options.prefix))
             out.warn(f"the name already starts with the prefix, so the key {key} was checked; did you mean {name}?")
         return FAILURE
-    out.result(as_json(lock), describe(lock, len(servers.names(manager))))
+    lines = [describe(lock, len(servers.names(manager)))]
+    lines += [f"  waiter {number}: {_describe_waiter(each)}" for number, each in enumerate(lock.waiters, start=1)]
+    out.result(as_json(lock), "\n".join(lines))
     return SUCCESS
 
 
@@ -103,11 +105,13 @@ def describe(lock: LockStatus, server_count: int) -> str:
 
 
 def _describe_hold(holder: Holder, server_count: int) -> str:
-    """Format a holder, its remaining time and, with several servers, how many of them have its lock."""
+    """Format a holder, its remaining time, its digest and, with several servers, how many of them have its lock."""
     remaining = "never expires" if holder.remaining is None else f"{_format_seconds(holder.remaining)} left"
     text = f"{describe_holder(holder)}, {remaining}"
     if server_count > 1:
         text += f", on {holder.servers} of {server_count} servers"
+    if holder.digest:
+        text += f", digest {holder.digest}"
     return text
 
 
@@ -115,20 +119,30 @@ def describe_holder(holder: Holder) -> str:
     """Format a holder, with the acquisition time if known."""
     if holder.since is None:
         return f"held by {holder}"
-    since = f"since {holder.since:%Y-%m-%d %H:%M:%S} UTC ({_format_seconds(holder.age)} ago)"
+    since = _describe_since(holder)
     if holder.state == "min_hold":
         return f"released by {holder}, kept by min_hold {since}"
     return f"held by {holder} {since}"
 
 
+def _describe_waiter(waiter: Waiter) -> str:
+    return str(waiter) if waiter.since is None else f"{waiter} {_describe_since(waiter)}"
+
+
+def _describe_since(who: Holder | Waiter) -> str:
+    return f"since {who.since:%Y-%m-%d %H:%M:%S} UTC ({_format_seconds(who.age)} ago)"
+
+
 def as_json(lock: LockStatus) -> dict[str, Any]:
     """Convert a lock's status for JSON output. Durations are in seconds, and ``since`` is an ISO 8601 timestamp."""
 
-    def times(holder: Holder) -> dict[str, Any]:
-        return {"since": holder.since and holder.since.isoformat(), "age": holder.age}
+    def times(who: Holder | Waiter) -> dict[str, Any]:
+        return {"since": who.since and who.since.isoformat(), "age": who.age}
 
     holders = [each._asdict() | times(each) for each in lock.holders]
-    return lock._asdict() | {"name": _decode_name(lock), "held": True, **times(lock.holders[0]), "holders": holders}
+    waiters = [each._asdict() | times(each) for each in lock.waiters]
+    summary = {"name": _decode_name(lock), "held": True, **times(lock.holders[0])}
+    return lock._asdict() | summary | {"holders": holders, "waiters": waiters}
 
 
 def _rows(lock: LockStatus, server_count: int) -> Iterator[tuple[str, ...]]:
