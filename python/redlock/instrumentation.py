@@ -7,7 +7,7 @@
 ...     yield
 ...     print(call.operation, call.names, call.outcome)
 >>> manager = Redlock.from_url("redis://localhost")
->>> manager.hooks = [log]
+>>> manager.hooks = [*manager.hooks, log]
 
 Set ``Redlock.hooks = [log]`` to install hooks for every ``Redlock`` that does not have its own, and likewise
 ``AsyncRedlock.hooks``. See :mod:`redlock.otel` for a ready-made OpenTelemetry hook.
@@ -29,11 +29,11 @@ OperationName: TypeAlias = Literal["acquire", "extend", "release"]
 class Call:
     """One lock operation, as reported to a hook. An acquisition is a single call, including all waiting and retries.
 
-    Automatic renewals are not reported.
+    Automatic renewals and background retries are not reported, nor is the release for a task that was destroyed.
 
     Attributes:
         operation: ``"acquire"``, ``"extend"`` or ``"release"``.
-        names: The lock names, as passed by the caller.
+        names: The lock names, as passed by the caller: without the manager's prefix or a semaphore's permit number.
         ttl: The lock's TTL in seconds, or ``None`` for a release.
         outcome: ``"acquired"``, ``"extended"``, ``"released"``, or the ``reason`` of a
             :class:`~redlock.CannotObtainLock` or :class:`~redlock.LockLost`. ``None`` while the operation is running,
@@ -41,6 +41,9 @@ class Call:
         attempts: The number of attempts made.
         queue_place: The call's initial position in the wait queue, or 0 if it did not join the queue.
         failed: An ``(address, error message)`` pair for each server that could not be used.
+        held_for: On a lease's release, the seconds since its acquisition, even if it was lost in between. A reentrant
+            mutex has one release, the outermost. ``None`` otherwise, including for ``unlock()``, ``force_release()``
+            and a repeated release.
     """
 
     operation: OperationName
@@ -50,6 +53,7 @@ class Call:
     attempts: int = 0
     queue_place: int = 0
     failed: Sequence[tuple[str, str]] = ()
+    held_for: float | None = None
 
 
 class Hook(Protocol):

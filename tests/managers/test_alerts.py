@@ -38,7 +38,8 @@ def work(**options):
 while line := hear():
     exec(line)
     (scope,) = reader.get_metrics_data().resource_metrics[0].scope_metrics
-    points = {(m.name, *p.attributes.values()): p.value for m in scope.metrics for p in m.data.data_points}
+    series = [m for m in scope.metrics if not m.name.endswith(".duration")]
+    points = {(m.name, *p.attributes.values()): p.value for m in series for p in m.data.data_points}
     sample = REGISTRY.get_sample_value
     unavailable = sample("redlock_calls_total", {"outcome": "unavailable"})
     say(json.dumps({
@@ -70,7 +71,7 @@ class Application:
 @pytest.fixture
 def start():
     def start_application(servers, **settings):
-        (exporter,) = (block.code for block in pages.blocks(GUIDE) if "def export_metrics" in block.code)
+        (exporter,) = (block.code for block in pages.blocks(GUIDE) if "prometheus_client" in block.code)
         exporter = exporter.replace('os.environ["REDIS_URL"]', "sys.argv[1], **settings").replace("(1)", "(0.02)")
         urls = ",".join(server.url for server in servers)
         program = Program(f"settings = {settings}\n{exporter}{APPLICATION}", urls, timeout=150)

@@ -2,26 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import gc
 import subprocess
 import sys
 import time
+import uuid
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from unittest.mock import Mock
 
 import pytest
-from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics import Meter, MeterProvider
 from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from redlock import CannotObtainLock, LockContended, QuorumUnavailable, Redlock, otel
+from redlock import CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock, otel
 from support import loops, programs
 from support.clients import also_through_delegates
-from support.locks import TTL, TTL_SECONDS, amanager, atake, held, manager, nothing_left, take, warm
+from support.locks import TTL, TTL_SECONDS, amanager, atake, flush, held, manager, nothing_left, take, warm
 from support.scripted import NIL
 from support.servers import wait_until
 
@@ -29,22 +31,29 @@ from support.servers import wait_until
 class Collected:
     """Spans and metrics of managers."""
 
-    def __init__(self, *managers):
+    def __init__(self, *managers, **options):
         self.exporter, self.reader = InMemorySpanExporter(), InMemoryMetricReader()
         tracers = TracerProvider(shutdown_on_exit=False)
         tracers.add_span_processor(SimpleSpanProcessor(self.exporter))
-        meters = MeterProvider([self.reader], shutdown_on_exit=False)
+        self.meters = MeterProvider([self.reader], shutdown_on_exit=False)
         for dlm in managers:
-            otel.instrument(dlm, tracers, meters)
+            otel.instrument(dlm, tracers, self.meters, **options)
 
     def spans(self, operation="acquire"):
         return tuple(span for span in self.exporter.get_finished_spans() if span.name == f"redlock.{operation}")
 
     def metrics(self):
+        """Return each gauge's and counter's value, and each histogram's number of samples."""
+        return {key: point.count if hasattr(point, "count") else point.value for key, point in self.points().items()}
+
+    def durations(self):
+        return {key: count for key, count in self.metrics().items() if key[0].endswith(".duration")}
+
+    def points(self):
         data = self.reader.get_metrics_data()
         scopes = [scope for resource in (data.resource_metrics if data else []) for scope in resource.scope_metrics]
         return {
-            (metric.name, *point.attributes.values()): point.value
+            (metric.name, *point.attributes.values()): point
             for scope in scopes
             for metric in scope.metrics
             for point in metric.data.data_points
@@ -263,6 +272,138 @@ def test_asyncio_manager_can_be_instrumented(masters):
     assert outcomes == [("acquired", 1), ("contended", 1)]
 
 
+# -- histograms and groups ---------------------------------------------------------------------------------------------
+
+WAIT, HOLD = "redlock.wait.duration", "redlock.hold.duration"
+
+
+def test_histograms_record_waits_by_outcome_and_holds(masters, interface):
+    (server,) = masters(1)
+    dlm = interface.manager([server])
+    warm(dlm, [server])
+    collected = Collected(dlm)
+    started = time.monotonic()
+    with dlm.mutex("r"):
+        assert not dlm.mutex("r").acquire(blocking=False)
+        assert not dlm.mutex("r").acquire(timeout=0.05)
+    elapsed = time.monotonic() - started
+    dlm.unlock(dlm.lock("r", TTL))
+    server.kill()
+    assert not dlm.lock("r", TTL)
+
+    outcomes = {(WAIT, "acquired"): 2, (WAIT, "contended"): 1, (WAIT, "timeout"): 1, (WAIT, "unavailable"): 1}
+    assert collected.durations() == {**outcomes, (HOLD,): 1}
+    wait, hold = collected.points()[WAIT, "timeout"], collected.points()[HOLD,]
+    assert 0.04 < wait.sum < hold.sum < elapsed
+    assert wait.explicit_bounds == hold.explicit_bounds
+    assert (hold.explicit_bounds[0], hold.explicit_bounds[-1]) == (0.001, 3600)
+    (scope,) = collected.reader.get_metrics_data().resource_metrics[0].scope_metrics
+    assert {metric.unit for metric in scope.metrics if metric.name in (WAIT, HOLD)} == {"s"}
+
+
+def test_canceled_wait_is_recorded(masters):
+    adlm = amanager(masters(1))
+    collected = Collected(adlm)
+
+    async def main():
+        async with adlm.mutex("r"):
+            waiter = asyncio.ensure_future(adlm.mutex("r").acquire())
+            while not collected.metrics()["redlock.waiting",]:  # noqa: ASYNC110
+                await asyncio.sleep(0.001)
+            waiter.cancel()
+            await asyncio.wait([waiter])
+
+    loops.run(main())
+    assert collected.durations() == {(WAIT, "acquired"): 1, (WAIT, "interrupted"): 1, (HOLD,): 1}
+
+
+def test_waiting_gauge_counts_each_call_once(servers):
+    """The first two managers share their connections, and each one's `stats().waiting` includes the other's calls."""
+    managers = [manager(servers), manager(servers), Redlock([f"{each.url}?socket_timeout=77" for each in servers])]
+    collected = Collected(*managers)
+    with ThreadPoolExecutor(3) as threads, managers[0].mutex("r"):
+        for dlm in managers:
+            threads.submit(dlm.mutex("r")(lambda: None))
+        wait_until(lambda: [dlm.stats().waiting for dlm in managers] == [2, 2, 1])
+        assert collected.metrics()["redlock.waiting",] == 3
+    assert collected.metrics()["redlock.waiting",] == 0
+
+
+def test_group_receives_name_as_text():
+    dlm = Redlock.from_url("memory://", prefix="groups:")
+    collected = Collected(dlm, group=lambda name: name)
+    number = uuid.uuid4()
+    for name in ("é", "é".encode(), memoryview("é".encode()), b"\xff", 7, number, ["a", "b"]):
+        with dlm.mutex(name):
+            pass
+    with dlm.semaphore("s", 2), dlm.semaphore("s", 2):
+        pass
+    counts = {"é": 3, "\\xff": 1, "7": 1, str(number): 1, "a": 1, "s": 2}
+    waits = {(WAIT, group, "acquired"): count for group, count in counts.items()}
+    assert collected.durations() == waits | {(HOLD, group): count for group, count in counts.items()}
+    assert collected.points()[HOLD, "s"].attributes == {"redlock.group": "s"}
+
+
+@pytest.mark.parametrize(
+    "group, warning",
+    [(lambda _: None, None), (lambda name: name.split(":")[1], "raised IndexError"), (str.split, "returned list")],
+)
+def test_lock_works_without_a_group(dlm, group, warning, caplog):
+    collected = Collected(dlm, group=group)
+    for name in "rs":
+        with dlm.mutex(name):
+            pass
+    assert collected.durations() == {(WAIT, "acquired"): 2, (HOLD,): 2}
+    assert [warning in message for message in caplog.messages] == ([True] if warning else [])
+
+
+def test_group_must_be_callable(dlm):
+    with pytest.raises(TypeError, match="group must be a function"):
+        otel.instrument(dlm, group="orders")
+    assert not dlm.hooks
+
+
+def test_each_manager_is_timed_once_with_its_latest_group(servers):
+    first, second = manager(servers), manager(servers)
+    collected = Collected(first, second)
+    otel.instrument(second, meter_provider=collected.meters, group=str.upper)
+    elsewhere = Collected(second)
+    assert first.lock("r", TTL)
+    assert second.lock("s", TTL)
+    assert collected.durations() == {(WAIT, "acquired"): 1, (WAIT, "S", "acquired"): 1}
+    assert elsewhere.durations() == {(WAIT, "acquired"): 1}
+
+
+def test_finalizer_does_not_record_a_duration(dlm):
+    """The garbage collector may run while its thread holds one of the SDK's locks, which are not reentrant."""
+    collected = Collected(dlm)
+
+    def generate():
+        with dlm.mutex("r"):
+            yield
+
+    cycle = [generate()]
+    cycle.append(cycle)
+    next(cycle[0])
+    del cycle
+    gc.collect()
+    assert len(collected.spans("release")) == 1
+    assert collected.durations() == {(WAIT, "acquired"): 1}
+
+
+def test_opentelemetry_without_bucket_advice_works(dlm, monkeypatch, caplog):
+    create = Meter.create_histogram
+
+    def create_as_before_1_30(self, name, unit="", description=""):
+        return create(self, name, unit, description)
+
+    monkeypatch.setattr(Meter, "create_histogram", create_as_before_1_30)
+    collected = Collected(dlm)
+    assert dlm.lock("r", TTL)
+    assert collected.durations() == {(WAIT, "acquired"): 1}
+    assert caplog.text.count("upgrade opentelemetry") == 1
+
+
 # -- a processor that raises -------------------------------------------------------------------------------------------
 
 
@@ -376,6 +517,105 @@ def test_hook_is_called_for_every_operation(masters, make):
         ("extend", "r", "s", TTL_SECONDS, "extended", False),
         ("release", "r", "s", None, "released", False),
     ]
+
+
+@also_through_delegates
+def test_hooks_and_spans_see_semaphore_name_for_every_permit(masters, interface, delegates):
+    servers, calls = masters(1), []
+    dlm = interface.manager(servers, delegates=delegates, prefix="app:")
+    dlm.hooks = [calls.append]
+    collected = Collected(dlm)
+    semaphore = dlm.semaphore("vendor:7", 3)
+    for lease in [semaphore.acquire() for _ in range(3)]:
+        lease.extend()
+        lease.release()
+    nothing_left(servers)
+    assert [call.names for call in calls] == [("vendor:7",)] * 9
+    assert {span.attributes["redlock.name"] for span in collected.exporter.get_finished_spans()} == {"vendor:7"}
+    assert sum(call.held_for is not None for call in calls) == 3
+
+
+def test_forced_release_reports_callers_name_and_no_hold(masters, interface):
+    servers, calls = masters(1), []
+    dlm = interface.manager(servers)
+    dlm.hooks = [calls.append]
+    leases = [manager(servers).semaphore("vendor:7", 2, renew=False).acquire() for _ in range(2)]
+    assert dlm.force_release("vendor:7")
+    assert [(call.names, call.held_for) for call in calls] == [(("vendor:7",), None)] * 2
+    assert not any(lease.owned() for lease in leases)
+
+
+LOCKS = {
+    "mutex": lambda dlm: dlm.mutex("r"),
+    "several names": lambda dlm: dlm.mutex(["r", "s"]),
+    "min_hold": lambda dlm: dlm.mutex("r", min_hold=900),
+    "semaphore": lambda dlm: dlm.semaphore("r", 2),
+    "reader": lambda dlm: dlm.rwlock("r").read,
+    "writer": lambda dlm: dlm.rwlock("r").write,
+}
+
+
+@pytest.mark.parametrize("lock", LOCKS)
+def test_only_release_of_lease_has_held_for(masters, interface, lock):
+    dlm, seen = interface.manager(masters(1)), []
+    dlm.hooks = [lambda call: seen.append(call.held_for)]
+    dlm.unlock(dlm.lock("plain", TTL))
+    started = time.monotonic()
+    with LOCKS[lock](dlm) as lease:
+        time.sleep(0.01)
+        lease.extend()
+    elapsed = time.monotonic() - started
+    lease.release()
+    *others, held_for = seen
+    assert others == [None] * 4
+    assert 0.009 < held_for < elapsed
+
+
+def test_reentrant_hold_lasts_until_outermost_release(dlm):
+    calls = []
+    dlm.hooks = [calls.append]
+    mutex = dlm.mutex("r", reentrant=True)
+    with mutex:
+        time.sleep(0.01)
+        with mutex:
+            pass
+        time.sleep(0.01)
+    _, release = calls
+    assert release.held_for > 0.019
+
+
+def test_lost_lease_is_held_until_its_release(masters, interface):
+    servers, calls = masters(1), []
+    dlm = interface.manager(servers)
+    dlm.hooks = [calls.append]
+    lease = take(dlm, "r", ttl=TTL_SECONDS)
+    flush(servers)
+    assert not lease.owned()
+    time.sleep(0.01)
+    with pytest.raises(LockLost):
+        lease.release()
+    assert calls[-1].outcome == "expired"
+    assert calls[-1].held_for > 0.009
+
+
+def test_hold_is_reported_once_and_ends_when_release_is_called(masters):
+    """The hooks of a release that is not awaited run later, in a task."""
+    adlm, calls = amanager(masters(1)), []
+    adlm.hooks = [calls.append]
+
+    async def main():
+        started = time.monotonic()
+        lease = await atake(adlm, "r", ttl=TTL_SECONDS)
+        releases = [lease.release(), lease.release()]
+        elapsed = time.monotonic() - started
+        time.sleep(0.05)  # noqa: ASYNC251
+        await asyncio.gather(*releases)
+        return elapsed
+
+    elapsed = loops.run(main())
+    _, first, second = calls
+    assert 0 < first.held_for < elapsed
+    assert second.held_for is None
 
 
 @pytest.mark.one_python

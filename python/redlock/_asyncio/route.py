@@ -111,6 +111,8 @@ class AsyncRoute(BaseRoute):
 
         If the clients cannot block, the release finishes here, without an event loop, and the result is ``None``.
         """
+        if self._hook_state:  # the hooks run in a task, which may start much later
+            self._hook_state.end_hold()
         if not self.server_set.backend.can_block:
             Delegate(self, release).run()
             return None
