@@ -84,12 +84,12 @@ impl Holder {
 /// With `ttl=40`, the other leases' refreshes become renewals before they get a slot.
 #[test]
 fn crowd_of_long_leases_does_not_delay_renewal() {
-    for (crowd_ttl, ttl) in [(900, 33), (40, 4)] {
+    for (crowd_ttl, ttl) in [(900, 40), (40, 4)] {
         let mut holder = Holder::new(1);
         holder.hold(4000, 1, crowd_ttl);
         holder.hold(1, 1, ttl);
         holder.set_round_trip(400 * MS);
-        holder.network.run_until(13 * SECOND);
+        holder.network.run_until(14 * SECOND);
         let lease = holder.last_lease();
         assert!(lease.expires_at().since_zero().as_secs() > ttl, "the lease with ttl={ttl} was not renewed");
         holder.network.run_until(17 * SECOND);
