@@ -66,6 +66,7 @@ nav:
       - Production checklist: production.md
       - Failover and restarts: failover.md
       - Logging, metrics and tracing: monitoring.md
+      - Runbook: runbook.md
       - Troubleshooting: troubleshooting.md
   - Reference:
       - API:
