@@ -1,4 +1,4 @@
-//! What a call does while masters are in their grace period, after a restart or a failover.
+//! How a call counts and repeats its dry runs while masters are in their grace period, after a restart or a failover.
 //!
 //! Such a master gets a *dry run* instead of the `SET`. It refuses a held lock as usual, and otherwise replies with
 //! [`Error::GracePeriod`]. `src/master/grace_period.rs` times the period, which starts with the first dry run.
