@@ -1,7 +1,7 @@
 //! How a call counts and repeats its dry runs while masters are in their grace period, after a restart or a failover.
 //!
 //! Such a master gets a *dry run* instead of the `SET`. It refuses a held lock as usual, and otherwise replies with
-//! [`Error::GracePeriod`]. `src/master/grace_period.rs` times the period, which starts with the first dry run.
+//! [`Error::GracePeriod`]. `src/master/grace_timer.rs` times the period, which starts with the first dry run.
 //!
 //! **One restart never makes a call fail on a free lock, and prolongs it by at most [`GRACE_PERIOD`]**, plus the rounds
 //! at either end. That takes two things:

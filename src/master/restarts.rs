@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::address::Address;
 use crate::clock::Instant;
 use crate::master::event_log::{Level, MasterLog};
-use crate::master::grace_period::{GracePeriod, Write};
+use crate::master::grace_timer::{GracePeriod, Write};
 use crate::master::slot_outages::SlotOutages;
 use crate::runtime::lock;
 use crate::timing::{GRACE_PERIOD, RECENT_RESTART};

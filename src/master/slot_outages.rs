@@ -9,7 +9,7 @@ use redis::cluster_routing::Slot;
 
 use crate::clock::Instant;
 use crate::error::Error;
-use crate::master::grace_period::GracePeriod;
+use crate::master::grace_timer::GracePeriod;
 use crate::timing::RECENT_RESTART;
 use crate::wire::script::{BadReply, Reply};
 

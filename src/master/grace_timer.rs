@@ -1,4 +1,4 @@
-//! The time after a restart or a failover in which a process takes no new lease from a master.
+//! Times the grace period: the time after a restart or a failover in which a process takes no new lease from a master.
 //!
 //! Holders cannot restore their keys while the server rejects all writes, as it does until its replicas have
 //! reconnected. The [`GRACE_PERIOD`] therefore counts from the first write that the server accepts.
