@@ -1,5 +1,5 @@
-//! Compares the [restarts](crate::master::restarts) of each master with the last reply that showed a lock there,
-//! and logs those that hold up a call.
+//! Finds the locks that a restart or a failover may have lost, and logs the grace periods that hold up a call.
+//! A lock is affected if a master has [restarted](crate::master::restarts) since its last reply that showed the lock.
 
 use std::sync::Arc;
 
