@@ -1,5 +1,5 @@
 //! Finds the locks that a restart or a failover may have lost, and logs the grace periods that hold up a call.
-//! A lock is affected if a master has [restarted](crate::master::restarts) since its last reply that showed the lock.
+//! A lock is affected if a master has [restarted](crate::master::restart_detection) since its last reply that showed the lock.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Keeps other clients out after a restart or a failover has lost the lock of a renewed lease.
 //!
 //! 1. **Notice.** The [lookout](super::data_loss) keeps one connection to each master open, whose handshake reveals a
-//!    [new incarnation](crate::master::restarts). The leases are then renewed immediately. Where no identity would
+//!    [new incarnation](crate::master::restart_detection). The leases are then renewed immediately. Where no identity would
 //!    reveal one, they are also renewed after the last connection to a server has closed.
 //! 2. **Restore.** If no quorum has the lock, the lease is reported lost, because another client may have come and gone.
 //!    If only restarted masters lack the lock, they are backfilled with the same value. The renewal task then keeps the

@@ -14,7 +14,7 @@ use redis::{Value, cmd};
 
 use crate::error::{Error, ReplyError};
 use crate::master::connection::{Connection, ServerIds};
-use crate::master::restarts::{Identity, Promotion, ServerIdentity};
+use crate::master::restart_detection::{Identity, Promotion, ServerIdentity};
 use crate::master::shared::SharedMaster;
 use crate::runtime::{Handle, lock};
 use crate::wire::script::{Reply, with_bulk_strings};

@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::clock::Instant;
 use crate::error::{Error, QuarantineReason};
 use crate::master::event_log::{Level, MasterLog};
-use crate::master::restarts::ServerIdentity;
+use crate::master::restart_detection::ServerIdentity;
 use crate::runtime::lock;
 
 /// The allowed drift between two clocks, as a fraction of the elapsed time: redlock-py's `clock_drift_factor`.

@@ -14,7 +14,7 @@ use crate::master::event_log::{EventLog, MasterLog};
 use crate::master::flushes::Flushes;
 use crate::master::health::{Health, Summary};
 use crate::master::quarantine::{Guards, Quarantines};
-use crate::master::restarts::{Restarts, ServerIdentity};
+use crate::master::restart_detection::{Restarts, ServerIdentity};
 use crate::master::sentinel_epoch::SentinelEpoch;
 use crate::master::tls_fallback::TlsFallback;
 use crate::master::topology::Topology;
