@@ -20,7 +20,7 @@ use pyo3::prelude::*;
 use redis::{Arg, Cmd};
 
 use crate::wire::script::{self, UnlockScript};
-use crate::wire::{fence, shared};
+use crate::wire::{fence, read_lock};
 
 /// A command for one server. `name` is the lock's Redis key, `value` is the lock value, and `script` is Lua source.
 #[pyclass(module = "redlock._redlock", frozen, from_py_object)]
@@ -57,7 +57,7 @@ pub(super) enum ClientCommand {
     Scan { cursor: u64, pattern: Vec<u8>, count: u64 },
 }
 
-/// The keys and arguments of [`shared::SCRIPT`], which Python passes on unchanged. `shared.lua` documents them.
+/// The keys and arguments of [`read_lock::SCRIPT`], which Python passes on unchanged. `read_lock.lua` documents them.
 #[pyclass(module = "redlock._redlock", frozen, get_all, from_py_object)]
 #[derive(Debug, Clone)]
 pub(super) struct SharedArguments {
@@ -145,7 +145,7 @@ impl ClientCommand {
                 token: parse_number(token)?,
                 fence_ttl_ms: parse_number(fence_ttl)?,
             },
-            (shared::SCRIPT, _, [action, value, ttl, waited]) => Self::recognize_shared(SharedArguments {
+            (read_lock::SCRIPT, _, [action, value, ttl, waited]) => Self::recognize_shared(SharedArguments {
                 action: action.to_vec(),
                 keys: to_vecs(keys),
                 value: value.to_vec(),

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use redis::Cmd;
 
+use crate::wire::read_lock::{self, Action};
 use crate::wire::script;
-use crate::wire::shared::{self, Action};
 
 /// Whether a lock is exclusive or shared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +22,7 @@ impl Mode {
     /// Returns the mode encoded in a lock value, so that the value alone is enough to extend or release a lock.
     #[must_use]
     pub fn of(lock_value: &[u8]) -> Self {
-        if lock_value.ends_with(shared::SUFFIX) { Self::Shared } else { Self::Exclusive }
+        if lock_value.ends_with(read_lock::SUFFIX) { Self::Shared } else { Self::Exclusive }
     }
 
     /// Builds the command that acquires `resource` for `ttl_ms` milliseconds. [`script::parse_grant`] parses the reply.
@@ -42,7 +42,7 @@ impl Mode {
     pub fn dry_run(self, resource: &[u8], lock_value: &[u8]) -> Cmd {
         let stored_value = match self {
             Self::Exclusive => lock_value,
-            Self::Shared => shared::MARKER,
+            Self::Shared => read_lock::MARKER,
         };
         redis::cmd("EVAL").arg(script::DRY_RUN).arg(1).arg(resource).arg(stored_value).take()
     }

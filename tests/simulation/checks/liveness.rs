@@ -150,7 +150,7 @@ impl World {
         }
 
         // Only the read lock script is long enough for the gaps between its fragments to matter.
-        let script_bytes = if call.role.is_some() { redlock::wire::shared::SCRIPT.len() } else { 0 };
+        let script_bytes = if call.role.is_some() { redlock::wire::read_lock::SCRIPT.len() } else { 0 };
         let fragments = (script_bytes / self.plan.max_fragment_bytes) as u64;
         self.plan.round_trips(round_trips) + fragments * MAX_PACKET_GAP
     }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use redlock::wire::read_lock::MARKER;
 use redlock::wire::script::{DRY_RUN, EXTEND, SHORTEN, UNLOCK, UNTRACK};
-use redlock::wire::shared::MARKER;
 
 use crate::simulation::server::commands::LockId;
 use crate::simulation::server::fence_script::Script;

@@ -1,6 +1,6 @@
 //! A model of the read lock script for the simulated servers.
 
-use redlock::wire::shared::{MARKER, SCRIPT};
+use redlock::wire::read_lock::{MARKER, SCRIPT};
 
 use crate::simulation::server::master::{CommandEffect, Master, number};
 use crate::simulation::server::resp::{Command, Protocol, bulk, integer};
