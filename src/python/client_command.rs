@@ -38,13 +38,13 @@ pub(super) enum ClientCommand {
     /// Redis keys of the lock and its fence.
     Fence { script: String, keys: Vec<Vec<u8>>, value: Vec<u8>, ttl_ms: Option<u64>, token: u64, fence_ttl_ms: u64 },
     /// Adds a reader to a read-write lock.
-    SharedAcquire { arguments: SharedArguments },
+    ReadLockAcquire { arguments: ReadLockArguments },
     /// Removes a reader, or a writer's gate.
-    SharedRelease { arguments: SharedArguments },
+    ReadLockRelease { arguments: ReadLockArguments },
     /// Checks that a reader still holds the lock.
-    SharedCheck { arguments: SharedArguments },
+    ReadLockCheck { arguments: ReadLockArguments },
     /// Extends a reader's lock, sets or extends a writer's gate, or lists the readers.
-    SharedExtendOrList { arguments: SharedArguments },
+    ReadLockExtendOrList { arguments: ReadLockArguments },
     /// Reads a lock value with `GET`, to compare it with the caller's.
     Get { name: Vec<u8> },
     /// Reads a lock value with `GETRANGE`, to report who holds the lock.
@@ -60,7 +60,7 @@ pub(super) enum ClientCommand {
 /// The keys and arguments of [`read_lock::SCRIPT`], which Python passes on unchanged. `read_lock.lua` documents them.
 #[pyclass(module = "redlock._redlock", frozen, get_all, from_py_object)]
 #[derive(Debug, Clone)]
-pub(super) struct SharedArguments {
+pub(super) struct ReadLockArguments {
     keys: Vec<Vec<u8>>,
     action: Vec<u8>,
     value: Vec<u8>,
@@ -145,7 +145,7 @@ impl ClientCommand {
                 token: parse_number(token)?,
                 fence_ttl_ms: parse_number(fence_ttl)?,
             },
-            (read_lock::SCRIPT, _, [action, value, ttl, waited]) => Self::recognize_shared(SharedArguments {
+            (read_lock::SCRIPT, _, [action, value, ttl, waited]) => Self::recognize_read_lock(ReadLockArguments {
                 action: action.to_vec(),
                 keys: to_vecs(keys),
                 value: value.to_vec(),
@@ -157,12 +157,12 @@ impl ClientCommand {
         Some(command)
     }
 
-    fn recognize_shared(arguments: SharedArguments) -> Option<Self> {
+    fn recognize_read_lock(arguments: ReadLockArguments) -> Option<Self> {
         match arguments.action.as_slice() {
-            b"join" => Some(Self::SharedAcquire { arguments }),
-            b"leave" | b"open" => Some(Self::SharedRelease { arguments }),
-            b"read" => Some(Self::SharedCheck { arguments }),
-            b"renew" | b"close" | b"list" => Some(Self::SharedExtendOrList { arguments }),
+            b"join" => Some(Self::ReadLockAcquire { arguments }),
+            b"leave" | b"open" => Some(Self::ReadLockRelease { arguments }),
+            b"read" => Some(Self::ReadLockCheck { arguments }),
+            b"renew" | b"close" | b"list" => Some(Self::ReadLockExtendOrList { arguments }),
             _ => None,
         }
     }
@@ -170,11 +170,11 @@ impl ClientCommand {
     /// Returns whether the command acquires or releases a lock, or `None` if it does neither.
     pub(super) fn effect(&self) -> Option<Effect> {
         match self {
-            Self::Acquire { .. } | Self::Fence { .. } | Self::SharedAcquire { .. } => Some(Effect::Acquire),
-            Self::Release { .. } | Self::Shorten { .. } | Self::SharedRelease { .. } => Some(Effect::Release),
+            Self::Acquire { .. } | Self::Fence { .. } | Self::ReadLockAcquire { .. } => Some(Effect::Acquire),
+            Self::Release { .. } | Self::Shorten { .. } | Self::ReadLockRelease { .. } => Some(Effect::Release),
             Self::Extend { .. }
-            | Self::SharedCheck { .. }
-            | Self::SharedExtendOrList { .. }
+            | Self::ReadLockCheck { .. }
+            | Self::ReadLockExtendOrList { .. }
             | Self::Get { .. }
             | Self::GetHolder { .. }
             | Self::Mget { .. }
@@ -191,10 +191,10 @@ impl ClientCommand {
             | Self::Shorten { name, value, .. }
             | Self::Extend { name, value, .. } => Some(LockId { name: name.clone(), value: value.clone() }),
             Self::Fence { keys, value, .. } => Some(LockId { name: keys.first()?.clone(), value: value.clone() }),
-            Self::SharedAcquire { arguments }
-            | Self::SharedRelease { arguments }
-            | Self::SharedCheck { arguments }
-            | Self::SharedExtendOrList { arguments } => {
+            Self::ReadLockAcquire { arguments }
+            | Self::ReadLockRelease { arguments }
+            | Self::ReadLockCheck { arguments }
+            | Self::ReadLockExtendOrList { arguments } => {
                 Some(LockId { name: arguments.keys.first()?.clone(), value: arguments.value.clone() })
             }
             Self::Get { name } | Self::GetHolder { name } | Self::Pttl { name } => {

@@ -9,20 +9,20 @@ use redis::Cmd;
 use crate::wire::read_lock::{self, Action};
 use crate::wire::script;
 
-/// Whether a lock is exclusive or shared.
+/// Whether a lock is exclusive or a read lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// Held by a single holder, whose lock value is stored under the resource.
     Exclusive,
-    /// Held by any number of readers. See [`shared`].
-    Shared,
+    /// Held by any number of readers. See [`read_lock`].
+    ReadLock,
 }
 
 impl Mode {
     /// Returns the mode encoded in a lock value, so that the value alone is enough to extend or release a lock.
     #[must_use]
     pub fn of(lock_value: &[u8]) -> Self {
-        if lock_value.ends_with(read_lock::SUFFIX) { Self::Shared } else { Self::Exclusive }
+        if lock_value.ends_with(read_lock::SUFFIX) { Self::ReadLock } else { Self::Exclusive }
     }
 
     /// Builds the command that acquires `resource` for `ttl_ms` milliseconds. [`script::parse_grant`] parses the reply.
@@ -33,7 +33,7 @@ impl Mode {
     pub fn acquire(self, resource: &[u8], lock_value: &[u8], ttl_ms: u64, waited: Option<Duration>) -> Cmd {
         match self {
             Self::Exclusive => script::set(resource, lock_value, ttl_ms),
-            Self::Shared => Action::Join.command(resource, lock_value, ttl_ms, waited),
+            Self::ReadLock => Action::Join.command(resource, lock_value, ttl_ms, waited),
         }
     }
 
@@ -42,7 +42,7 @@ impl Mode {
     pub fn dry_run(self, resource: &[u8], lock_value: &[u8]) -> Cmd {
         let stored_value = match self {
             Self::Exclusive => lock_value,
-            Self::Shared => read_lock::MARKER,
+            Self::ReadLock => read_lock::MARKER,
         };
         redis::cmd("EVAL").arg(script::DRY_RUN).arg(1).arg(resource).arg(stored_value).take()
     }
@@ -53,7 +53,7 @@ impl Mode {
     pub fn extend(self, resource: &[u8], lock_value: &[u8], ttl_ms: u64) -> Cmd {
         match self {
             Self::Exclusive => script::extend(resource, lock_value, ttl_ms),
-            Self::Shared => Action::Renew.command(resource, lock_value, ttl_ms, None),
+            Self::ReadLock => Action::Renew.command(resource, lock_value, ttl_ms, None),
         }
     }
 
@@ -63,7 +63,7 @@ impl Mode {
     pub fn read(self, resource: &[u8], lock_value: &[u8]) -> Cmd {
         match self {
             Self::Exclusive => script::get(resource),
-            Self::Shared => Action::Read.command(resource, lock_value, 0, None),
+            Self::ReadLock => Action::Read.command(resource, lock_value, 0, None),
         }
     }
 
@@ -77,7 +77,7 @@ impl Mode {
         match self {
             Self::Exclusive if min_hold_left_ms == 0 => None,
             Self::Exclusive => Some(script::shorten(resource, lock_value, min_hold_left_ms)),
-            Self::Shared => Some(Action::Leave.command(resource, lock_value, 0, None)),
+            Self::ReadLock => Some(Action::Leave.command(resource, lock_value, 0, None)),
         }
     }
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from redlock import LockLost, QuorumUnavailable, Redlock
-from redlock._redlock import SHARED_MARKER
+from redlock._redlock import READ_LOCK_MARKER
 from redlock.testing import MemoryServers
 from support.locks import TTL, held, manager, nothing_left, occupy, take
 
@@ -133,7 +133,7 @@ def test_foreign_keys_are_neither_deleted_nor_in_the_way(masters, write):
 def test_orphaned_marker_does_not_stand_for_later_readers(masters):
     (server,) = masters(1)
     dlm = manager([server])
-    server.admin.set("r", SHARED_MARKER, px=TTL)
+    server.admin.set("r", READ_LOCK_MARKER, px=TTL)
     marker = holder_of(dlm)
     assert dlm.force_release("r", holder=marker)
     nothing_left([server])

@@ -21,7 +21,7 @@ import redis
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core import reads
 from redlock._core.lease import _DEADLOCK_WARNINGS
-from redlock._redlock import SHARED_MARKER, SHARED_SCRIPT
+from redlock._redlock import READ_LOCK_MARKER, READ_LOCK_SCRIPT
 from redlock.testing import MemoryServers
 from support.clients import CustomClient
 from support.locks import HANG_TIMEOUT, TTL, amanager, held, manager, nothing_left, occupy, take, warm
@@ -299,7 +299,7 @@ def test_in_memory_servers_match_lua_script(masters):
             reply = client.delete(b"r") or client.set(b"r", b"writer", px=ttl)
         else:
             keys = [b"r", READERS.encode(), GATE.encode()][: 2 + (action in {b"join", b"close", b"open"})]
-            reply = client.eval(SHARED_SCRIPT, len(keys), *keys, action, key, ttl, waited)
+            reply = client.eval(READ_LOCK_SCRIPT, len(keys), *keys, action, key, ttl, waited)
         reply = sorted(reply[::2]) if isinstance(reply, list) else True if reply == b"OK" else reply or None
         return reply, *((client.get(name), round(client.pttl(name), -6)) for name in (b"r", GATE.encode()))
 
@@ -773,7 +773,7 @@ def test_force_release_removes_all_readers(servers):
 
 def test_force_release_deletes_orphaned_marker(masters):
     (server,) = masters(1)
-    server.admin.set("r", SHARED_MARKER, px=TTL)
+    server.admin.set("r", READ_LOCK_MARKER, px=TTL)
     assert [str(holder) for holder in manager([server]).status("r").holders] == ["readers"]
     manager([server]).force_release("r")
     nothing_left([server])
@@ -841,10 +841,10 @@ def test_custom_clients_are_rejected(masters):
 def test_writer_cannot_use_shared_marker(servers):
     """Symfony 65721."""
     dlm = manager(servers)
-    dlm.get_unique_id = lambda: SHARED_MARKER
+    dlm.get_unique_id = lambda: READ_LOCK_MARKER
     with pytest.raises(ValueError, match="must not return a value ending in"):
         dlm.lock("r", TTL)
-    with manager(servers).rwlock("r", owner=SHARED_MARKER.decode()).write:
+    with manager(servers).rwlock("r", owner=READ_LOCK_MARKER.decode()).write:
         assert not can_read(manager(servers))
 
 

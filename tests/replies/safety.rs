@@ -180,7 +180,7 @@ impl Round {
             (Vote::Taken, _) => "another",
             (Vote::Error, _) => "-ERR failure",
         };
-        let is_set = self.path == Path::Acquisition && !self.dialog.request.target.is_shared();
+        let is_set = self.path == Path::Acquisition && !self.dialog.request.target.is_reader();
         self.dialog.expect(master, &[(if is_set { "SET" } else { "EVAL" }, reply)]);
     }
 

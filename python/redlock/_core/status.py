@@ -11,8 +11,8 @@ from redlock._core.types import digest
 from redlock._redlock import (
     LEASE_PATTERN,
     PLAIN_PATTERN,
+    READ_LOCK_MARKER,
     RELEASED_SUFFIX,
-    SHARED_MARKER,
     Outcome,
     printable,
     short_repr,
@@ -217,7 +217,7 @@ def is_lock(entry: Entry) -> bool:
     if entry.value is None or entry.ttl_ms is None:
         return False
     is_plain = bool(_PLAIN_VALUE.fullmatch(entry.value.removesuffix(RELEASED_SUFFIX)))
-    return is_plain or entry.value == SHARED_MARKER or is_lease_value(entry.value)
+    return is_plain or entry.value == READ_LOCK_MARKER or is_lease_value(entry.value)
 
 
 def holders_by_name(entries: Iterable[Entry], quorum: int) -> dict[bytes, Holder]:
@@ -279,7 +279,7 @@ def _build_holder(value: bytes | None, copies: Sequence[Entry], quorum: int) -> 
 
     fields = _LEASE_VALUE.fullmatch(value)
     if not fields:
-        return holder._replace(state="shared" if value == SHARED_MARKER else "unverified", digest=digest(value))
+        return holder._replace(state="shared" if value == READ_LOCK_MARKER else "unverified", digest=digest(value))
 
     has_released_suffix = any(entry.value != value for entry in copies)
     return holder._replace(

@@ -219,7 +219,7 @@ impl World {
     fn draw_request(&mut self) -> Request {
         let target = self.draw_target();
         let retry = self.draw_retry();
-        let fencing = self.random.random_bool(self.plan.fenced) && !target.is_shared();
+        let fencing = self.random.random_bool(self.plan.fenced) && !target.is_reader();
         Request {
             target,
             ttl_ms: self.plan.ttl_ms,
