@@ -72,7 +72,7 @@ class Application:
 def start():
     def start_application(servers, **settings):
         (exporter,) = (block.code for block in pages.blocks(GUIDE) if "prometheus_client" in block.code)
-        exporter = exporter.replace('os.environ["REDIS_URL"]', "sys.argv[1], **settings").replace("(1)", "(0.02)")
+        exporter = exporter.replace('os.environ["REDIS_URL"]', "sys.argv[1], **settings").replace("=1)", "=0.02)")
         urls = ",".join(server.url for server in servers)
         program = Program(f"settings = {settings}\n{exporter}{APPLICATION}", urls, timeout=150)
         return Application(programs.enter_context(program))
