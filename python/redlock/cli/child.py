@@ -1,7 +1,5 @@
 """The child process of ``redlock run``: starting it, forwarding signals to it, and classifying its exit."""
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import errno

@@ -1,15 +1,10 @@
 """``redlock completion``: prints a shell completion script, which shtab generates from the argument parser."""
 
-from __future__ import annotations
-
-from argparse import ZERO_OR_MORE
-from typing import TYPE_CHECKING, Any
+import argparse
+from typing import Any
 
 from redlock.cli.output import SUCCESS
 from redlock.cli.parser import build, subcommands
-
-if TYPE_CHECKING:
-    import argparse
 
 # Shell code that completes everything after `--` as another program's command line.
 PREAMBLES = {
@@ -44,7 +39,7 @@ def completion(options: argparse.Namespace) -> int:
 
     parser = build()
     commands = subcommands(parser)
-    commands["run"].add_argument("command", nargs=ZERO_OR_MORE, help="program to run, with its arguments")
+    commands["run"].add_argument("command", nargs=argparse.ZERO_OR_MORE, help="program to run, with its arguments")
     for each in (parser, *commands.values()):
         for action in each._actions:
             _set_completer(action, shtab.FILE)

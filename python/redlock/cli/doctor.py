@@ -1,22 +1,14 @@
 """``redlock doctor``: checks for settings that can break locks in production."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
+import argparse
+from collections.abc import Sequence
+from typing import Any
 
 from redlock._redlock import printable
-from redlock.cli.checks import CHECKS, run_checks
+from redlock.cli.checks import CHECKS, Finding, run_checks
 from redlock.cli.durations import format_duration, percentile
-from redlock.cli.facts import collect_facts
+from redlock.cli.facts import Facts, collect_facts
 from redlock.cli.output import SUCCESS, Output, colorize, format_table, use_color
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Sequence
-    from typing import Any
-
-    from redlock.cli.checks import Finding
-    from redlock.cli.facts import Facts
 
 # Exit codes.
 WARNING = 1

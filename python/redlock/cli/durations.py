@@ -1,13 +1,8 @@
 """Parses and formats durations such as ``500ms``, ``10s``, ``2m`` and ``1h``, and computes percentiles."""
 
-from __future__ import annotations
-
 import argparse
 import re
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable
+from collections.abc import Iterable
 
 _UNITS_MS = {"ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
 _MAX_DAYS = 1_000  # a single OS wait cannot be much longer

@@ -1,17 +1,12 @@
 """Finds out for ``redlock doctor`` whether the locks share a database with data that may be flushed."""
 
-from __future__ import annotations
-
 import itertools
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
+from typing import Any
 
+from redlock import Redlock
 from redlock._core.status import is_lock, list_entries
 from redlock._redlock import Operation
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from redlock import Redlock
 
 # Each SCAN does a bounded amount of work. RANDOMKEY does not: it blocks the server until it finds an unexpired key.
 _MAX_PAGES = 20

@@ -1,17 +1,11 @@
 """CLI output: results on stdout and messages on stderr, or one JSON object per line with ``--json``."""
 
-from __future__ import annotations
-
+import argparse
 import json
 import os
 import sys
-from typing import Literal
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterable, Sequence
-    from typing import Any, TextIO
+from collections.abc import Iterable, Sequence
+from typing import Any, Literal, TextIO
 
 # Exit codes.
 SUCCESS = 0

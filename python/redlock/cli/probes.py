@@ -1,7 +1,5 @@
 """redis-py clients for the doctor's diagnostic commands, such as INFO and CONFIG GET."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redis.backoff import NoBackoff

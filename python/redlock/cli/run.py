@@ -1,14 +1,23 @@
 """``redlock run``: runs a child process while holding a lease."""
 
-from __future__ import annotations
-
+import argparse
 import os
 import signal
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
-from redlock import CannotObtainLock, FencingUnavailable, LockContended, LockLost, QuorumUnavailable
+from redlock import (
+    CannotObtainLock,
+    FencingUnavailable,
+    Lease,
+    LockContended,
+    LockLost,
+    QuorumUnavailable,
+    Redlock,
+    Semaphore,
+)
 from redlock._core.exceptions import describe_loss
 from redlock._core.semaphore import split_permit
 from redlock._core.types import digest
@@ -20,14 +29,7 @@ from redlock.cli.signals import Signals
 from redlock.cli.status import describe_holder
 from redlock.cli.supervisor import Exit, Supervisor
 from redlock.cli.terminal import Terminal, has_controlling_terminal
-from redlock.cli.watchdog import running_watchdog
-
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Callable
-
-    from redlock import Lease, Redlock, Semaphore
-    from redlock.cli.watchdog import Watchdog
+from redlock.cli.watchdog import Watchdog, running_watchdog
 
 # Exit codes. Shells use the last two as well.
 LOST = 76  # also used when --max-hold elapses

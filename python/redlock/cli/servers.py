@@ -1,7 +1,6 @@
 """Resolves and validates the CLI's server URLs, and creates the lock manager."""
 
-from __future__ import annotations
-
+import argparse
 import os
 import sys
 from contextlib import nullcontext
@@ -10,12 +9,7 @@ from pathlib import Path
 from redlock import Redlock
 from redlock._clients.urls import CANNOT_PARSE, MAX_SERVERS, MAX_URLS_LENGTH, find_url_error, split_urls
 from redlock._core.checks import find_prefix_error
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import argparse
-
-    from redlock._redlock import Outcome
+from redlock._redlock import Outcome
 
 STDIN = "-"
 

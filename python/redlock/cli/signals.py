@@ -1,24 +1,18 @@
 """The signals that the CLI itself receives: queuing them, being interrupted by them, and exiting by one."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select
 import signal
 import threading
+from collections.abc import Callable, Iterable, Iterator
+from types import FrameType
+from typing import TypeVar
 
+from redlock._core.types import Self
 from redlock._redlock import finish
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
-    from types import FrameType
-    from typing import TypeVar
-
-    from typing_extensions import Self
-
-    T = TypeVar("T")
+T = TypeVar("T")
 
 
 def available_signals(*names: str) -> tuple[signal.Signals, ...]:

@@ -1,25 +1,19 @@
 """``redlock status`` and ``redlock list``: show locks and their holders."""
 
-from __future__ import annotations
-
+import argparse
 import os
 import re
 import sys
 import time
+from collections.abc import Iterator
+from typing import Any
 
-from redlock import QuorumUnavailable
+from redlock import Holder, LockStatus, QuorumUnavailable, Waiter
+from redlock._core.types import Self
 from redlock._redlock import printable
 from redlock.cli import servers
 from redlock.cli.durations import format_duration
 from redlock.cli.output import FAILURE, SUCCESS, Output, format_table, use_color
-
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import argparse
-    from collections.abc import Iterator
-    from typing import Any
-
-    from redlock import Holder, LockStatus, Waiter
 
 PROGRESS_DELAY = 0.5  # seconds before progress is first shown
 PROGRESS_INTERVAL = 0.1  # seconds between updates
@@ -69,7 +63,7 @@ class _Progress:
         self._next_update_at = time.monotonic() + PROGRESS_DELAY
         self._width = 0
 
-    def __enter__(self) -> _Progress:  # noqa: PYI034 - `Self` needs Python 3.11
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:

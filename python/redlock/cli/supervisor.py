@@ -1,24 +1,18 @@
 """Decides how long ``redlock run`` waits for its job, and when the job is terminated."""
 
-from __future__ import annotations
-
+import argparse
 import enum
 import signal
 from math import inf
-from typing import TYPE_CHECKING, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
+from redlock import Lease
 from redlock._redlock import now, printable
-from redlock.cli.child import Ending
+from redlock.cli.child import Child, Ending
 from redlock.cli.group import POLL_INTERVAL, group_exists, terminate
-
-if TYPE_CHECKING:
-    import argparse
-
-    from redlock import Lease
-    from redlock.cli.child import Child
-    from redlock.cli.output import Output
-    from redlock.cli.signals import Signals
-    from redlock.cli.watchdog import Watchdog
+from redlock.cli.output import Output
+from redlock.cli.signals import Signals
+from redlock.cli.watchdog import Watchdog
 
 # Seconds after --max-hold at which the watchdog terminates the child, in case this process is stopped.
 _WATCHDOG_DELAY = 0.5

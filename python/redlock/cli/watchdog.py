@@ -1,20 +1,16 @@
 """The process that terminates the job if ``redlock run`` itself is killed or stopped."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
 import time
+from collections.abc import Iterator
 from math import inf
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 from redlock._redlock import now
 from redlock.cli.group import POLL_INTERVAL, group_exists, signal_group, terminate
 from redlock.cli.signals import TERMINATING, wait_until_readable
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 _DISMISSED = "."  # tells the watchdog to exit
 
