@@ -35,7 +35,7 @@ from unittest import mock
 
 import pytest
 
-from redlock.cli.supervisor import Supervisor
+from redlock.cli.run.supervisor import Supervisor
 from support.command import WORDS, environment, urls
 from support.locks import HANG_TIMEOUT, held, nothing_left, occupy
 from support.processes import is_gone, state, wait_until_listening
@@ -348,7 +348,7 @@ def test_sigterm_within_half_a_second_is_same_request(monkeypatch, seconds, forw
     child, options = mock.Mock(), SimpleNamespace(name="r", kill_after=1, max_hold=None)
     supervisor = Supervisor(None, child, mock.Mock(**{"_state.ttl": 30}), options, None)
     for second in seconds:
-        monkeypatch.setattr("redlock.cli.supervisor.now", lambda second=second: second)
+        monkeypatch.setattr("redlock.cli.run.supervisor.now", lambda second=second: second)
         supervisor._forward_sigterm()
     assert child.forward_signal.call_count == forwarded
 

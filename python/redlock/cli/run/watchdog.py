@@ -9,7 +9,7 @@ from math import inf
 from typing import NoReturn
 
 from redlock._redlock import now
-from redlock.cli.group import POLL_INTERVAL, group_exists, signal_group, terminate
+from redlock.cli.run.group import POLL_INTERVAL, group_exists, signal_group, terminate
 from redlock.cli.signals import TERMINATING, wait_until_readable
 
 _DISMISSED = "."  # tells the watchdog to exit

@@ -1,4 +1,4 @@
-"""``redlock run``: runs a child process while holding a lease."""
+"""``redlock run``: acquires a lease, starts the child process with its environment, and chooses the exit code."""
 
 import argparse
 import os
@@ -23,13 +23,13 @@ from redlock._core.semaphore import split_permit
 from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
-from redlock.cli.child import Child
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, ErrorCode, Output, describe_outage, shell_exit_code
+from redlock.cli.run.child import Child
+from redlock.cli.run.supervisor import Exit, Supervisor
+from redlock.cli.run.terminal import Terminal, has_controlling_terminal
+from redlock.cli.run.watchdog import Watchdog, running_watchdog
 from redlock.cli.signals import Signals
 from redlock.cli.status import describe_holder
-from redlock.cli.supervisor import Exit, Supervisor
-from redlock.cli.terminal import Terminal, has_controlling_terminal
-from redlock.cli.watchdog import Watchdog, running_watchdog
 
 # Exit codes. Shells use the last two as well.
 LOST = 76  # also used when --max-hold elapses

@@ -8,11 +8,11 @@ from typing import Literal, NamedTuple
 
 from redlock import Lease
 from redlock._redlock import now, printable
-from redlock.cli.child import Child, Ending
-from redlock.cli.group import POLL_INTERVAL, group_exists, terminate
 from redlock.cli.output import Output
+from redlock.cli.run.child import Child, Ending
+from redlock.cli.run.group import POLL_INTERVAL, group_exists, terminate
+from redlock.cli.run.watchdog import Watchdog
 from redlock.cli.signals import Signals
-from redlock.cli.watchdog import Watchdog
 
 # Seconds after --max-hold at which the watchdog terminates the child, in case this process is stopped.
 _WATCHDOG_DELAY = 0.5

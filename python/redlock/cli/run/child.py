@@ -10,9 +10,9 @@ import time
 from math import inf
 from typing import Literal
 
-from redlock.cli.group import POLL_INTERVAL, signal_group, terminate
+from redlock.cli.run.group import POLL_INTERVAL, signal_group, terminate
+from redlock.cli.run.terminal import InterruptListener, Terminal, has_controlling_terminal
 from redlock.cli.signals import TERMINATING, available_signals
-from redlock.cli.terminal import InterruptListener, Terminal, has_controlling_terminal
 
 # Signals that Python or `Terminal` ignores. Their default handling is restored in the child.
 _RESTORED = available_signals("SIGPIPE", "SIGXFSZ", "SIGTTOU")
