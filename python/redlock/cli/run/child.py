@@ -52,21 +52,22 @@ class Child:
             itself too, by calling :meth:`suspend_parent` before :meth:`resume`.
         exit_code: the exit code, or -n if signal n terminated the child. ``None`` until :meth:`reap` sees the exit.
         ending: how the child exited. Set together with ``exit_code``.
-        forward_to: who gets terminating signals while the child runs. A second SIGTERM or Ctrl-C goes to the group.
+        recipient: who currently gets terminating signals while the child runs. The supervisor changes it to the group
+            when the lease is lost. A second SIGTERM or Ctrl-C goes to the group in any case.
 
     Args:
         argv: the program and its arguments.
         environment: the child's environment variables.
         terminal: the terminal that the child may use.
-        forward_to: the value of ``--forward-to``.
+        recipient: the initial recipient, from ``--forward-to``.
 
     Raises:
         OSError: the program cannot be started.
     """
 
-    def __init__(self, argv: list[str], environment: dict[str, str], terminal: Terminal, forward_to: Recipient) -> None:
+    def __init__(self, argv: list[str], environment: dict[str, str], terminal: Terminal, recipient: Recipient) -> None:
         self._terminal = terminal
-        self.forward_to: Recipient = forward_to
+        self.recipient: Recipient = recipient
         self.is_stopped: bool = False
         self.exit_code: int | None = None
         self.ending: Ending | None = None
@@ -130,7 +131,7 @@ class Child:
             self.send_signal(number)
 
     def _is_for_command_alone(self, number: int) -> bool:
-        if self.forward_to == "group" or self.exit_code is not None or number not in TERMINATING:
+        if self.recipient == "group" or self.exit_code is not None or number not in TERMINATING:
             return False
         # uv and make ignore an interrupt, because they assume that the terminal has sent it to their child too.
         escalates = number == signal.SIGTERM or (number in _INTERRUPTS and has_controlling_terminal())
@@ -161,7 +162,7 @@ class Child:
     def _pass_on_stop_request(self) -> None:
         """Terminate the rest of the group if stopping it was left to the child, which has now exited."""
         was_asked = not (self._command_signals | self._group_signals).isdisjoint(_STOP_REQUESTS)
-        if self.forward_to == "command" and was_asked and signal.SIGTERM not in self._group_signals:
+        if self.recipient == "command" and was_asked and signal.SIGTERM not in self._group_signals:
             self.terminate(inf)
 
     def _handle_stop(self, number: int) -> None:

@@ -81,8 +81,8 @@ class Supervisor:
         while child.exit_code is None or self._has_survivors():
             if self._phase in {_Phase.RUNNING, _Phase.DRAINING}:
                 self._check_lease()
-            elif child.forward_to == "command" and self._lease.lost:  # so far, only the child may have been told
-                child.forward_to = "group"
+            elif child.recipient == "command" and self._lease.lost:  # so far, only the child may have been told
+                child.recipient = "group"
                 child.terminate(self._kill_after)
             self._advance()
             if child.is_stopped:  # resume the child only after checking the lease
@@ -129,7 +129,7 @@ class Supervisor:
             self._watchdog.watch(child.group)  # no deadline: the child stays stopped as long as this process does
             child.suspend_parent()
         if lease.lost or (lease.remaining <= self._notice and now() < self._max_hold_at):
-            child.forward_to = "group"
+            child.recipient = "group"
             self._terminate("lost", since=now())
         elif now() >= self._max_hold_at:
             # After a pause, a full --kill-after from now would outlast a lease that is still held.
