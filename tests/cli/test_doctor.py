@@ -18,9 +18,10 @@ import pytest
 import redis
 
 from redlock import Redlock
-from redlock.cli import checks, main
-from redlock.cli.facts import Facts
-from redlock.cli.flushes import find_flushes_beside_data
+from redlock.cli import main
+from redlock.cli.doctor import checks
+from redlock.cli.doctor.facts import Facts
+from redlock.cli.doctor.flushes import find_flushes_beside_data
 from support.locks import HANG_TIMEOUT, assert_refused, manager, take
 from support.servers import RESP2, Server, ServerKind, wait_until
 from support.topology import GOSSIP, SERVICE, Cluster, Sentinel, SentinelGroup, replicate
@@ -840,7 +841,7 @@ def test_other_redlock_package_is_error(tmp_path, monkeypatch, name, files, is_r
 
 
 def test_cli_names_package_that_overwrote_it(tmp_path):
-    shutil.copytree(Path(checks.__file__).parent, tmp_path / "redlock/cli")
+    shutil.copytree(Path(checks.__file__).parents[1], tmp_path / "redlock/cli")
     (tmp_path / "redlock/__init__.py").write_text("__all__ = ['AsyncRedlock']\nAsyncRedlock = object")
     install(tmp_path, "redlock-ng", RECORD=b"redlock/__init__.py,,\n")
     script = [sys.executable, "-c", "from redlock.cli import main"]

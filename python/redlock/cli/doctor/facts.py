@@ -21,8 +21,8 @@ from redlock._clients.redis_py.endpoints import name_of
 from redlock._clients.redis_py.redaction import error_text
 from redlock._redlock import Operation
 from redlock.cli import servers
-from redlock.cli.flushes import find_flushes_beside_data
-from redlock.cli.probes import create_probes, sentinels_of
+from redlock.cli.doctor.flushes import find_flushes_beside_data
+from redlock.cli.doctor.probes import create_probes, sentinels_of
 
 T = TypeVar("T")
 

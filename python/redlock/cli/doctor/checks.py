@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from typing import Literal, NamedTuple
 
+from redlock.cli.doctor.facts import ACL_PERMISSIONS, BASIC, DATABASE_DENIED, Facts
 from redlock.cli.durations import format_duration, percentile
-from redlock.cli.facts import ACL_PERMISSIONS, BASIC, DATABASE_DENIED, Facts
 from redlock.cli.reinstall import describe_fix, find_rivals
 
 Level = Literal["ok", "unknown", "warning", "error"]

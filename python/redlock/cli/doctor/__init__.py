@@ -1,13 +1,13 @@
-"""``redlock doctor``: checks for settings that can break locks in production."""
+"""``redlock doctor``: looks for settings that can break locks in production, and prints the report."""
 
 import argparse
 from collections.abc import Sequence
 from typing import Any
 
 from redlock._redlock import printable
-from redlock.cli.checks import CHECKS, Finding, run_checks
+from redlock.cli.doctor.checks import CHECKS, Finding, run_checks
+from redlock.cli.doctor.facts import Facts, collect_facts
 from redlock.cli.durations import format_duration, percentile
-from redlock.cli.facts import Facts, collect_facts
 from redlock.cli.output import SUCCESS, Output, colorize, format_table, use_color
 
 # Exit codes.
