@@ -5,8 +5,9 @@ from collections.abc import Sequence
 from typing import Any
 
 from redlock._redlock import printable
-from redlock.cli.doctor.checks import CHECKS, Finding, run_checks
+from redlock.cli.doctor.checks import CHECKS, run_checks
 from redlock.cli.doctor.facts import Facts, collect_facts
+from redlock.cli.doctor.findings import Finding
 from redlock.cli.durations import format_duration, percentile
 from redlock.cli.output import SUCCESS, Output, colorize, format_table, use_color
 
