@@ -23,6 +23,7 @@ from redlock._redlock import Operation
 from redlock.cli import servers
 from redlock.cli.doctor.flushes import find_flushes_beside_data
 from redlock.cli.doctor.probes import create_probes, sentinels_of
+from redlock.cli.internals import route_of
 
 T = TypeVar("T")
 
@@ -351,9 +352,9 @@ def _measure_clock_offset(facts: Facts, client: Any) -> None:
 
 def _falls_back_to_redis_py(manager: Redlock, name: str) -> bool:
     """Force a TLS handshake, and return whether the engine then switched to redis-py's client."""
-    route = manager._redlock_route()
+    route = route_of(manager)
     route.run(Operation.inspect(route, [name]))
-    return manager._redlock_route().server_set.engine.has_delegates
+    return route_of(manager).server_set.engine.has_delegates
 
 
 def _run_test_lock(manager: Redlock, name: str, ttl: int) -> dict[str, str]:
@@ -362,7 +363,7 @@ def _run_test_lock(manager: Redlock, name: str, ttl: int) -> dict[str, str]:
     Returns:
         The server's error message for each failed step, keyed by step name.
     """
-    route = manager._redlock_route()
+    route = route_of(manager)
     lock = Operation.lock(route, name, ttl)
     if error := _error_of(manager, lock):
         return {"lock": error}
@@ -376,5 +377,5 @@ def _run_test_lock(manager: Redlock, name: str, ttl: int) -> dict[str, str]:
 
 def _error_of(manager: Redlock, operation: Operation) -> str | None:
     """Run an operation on a manager with one server, and return the server's reply if the operation failed."""
-    outcome = manager._redlock_route().run(operation)
+    outcome = route_of(manager).run(operation)
     return outcome.votes[0] if outcome.reason else None

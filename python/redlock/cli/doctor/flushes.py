@@ -7,6 +7,7 @@ from typing import Any
 from redlock import Redlock
 from redlock._core.status import is_lock, list_entries
 from redlock._redlock import Operation
+from redlock.cli.internals import route_of
 
 # Each SCAN does a bounded amount of work. RANDOMKEY does not: it blocks the server until it finds an unexpired key.
 _MAX_PAGES = 20
@@ -26,7 +27,7 @@ def find_flushes_beside_data(client: Any, manager: Redlock) -> list[str] | None:
         return []
 
     keys = list(itertools.islice(_scan_candidates(client), _MAX_SAMPLES))
-    route = manager._redlock_route()
+    route = route_of(manager)
     # Read one key first, so that a user with a key pattern doesn't fill the server's ACL log with denials.
     for batch in filter(None, (keys[:1], keys[1:])):
         found = route.run(Operation.inspect(route, batch, brief=True))

@@ -23,6 +23,7 @@ from redlock._core.semaphore import split_permit
 from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
+from redlock.cli.internals import mark_supervised, route_of, state_of
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, ErrorCode, Output, describe_outage, shell_exit_code
 from redlock.cli.run.child import Child
 from redlock.cli.run.supervisor import Exit, Supervisor
@@ -64,7 +65,7 @@ def run(options: argparse.Namespace) -> int:
             return _report_not_acquired(out, manager, options, error)
 
         # After a restart of Redis, only a block keeps others out until the job has exited.
-        lease._is_supervised = True
+        mark_supervised(lease)
         child_exit = None
         with suppress(LockLost), lease:  # the exit code reports the loss
             child_exit = _run_child(out, lease, options, signals, watchdog)
@@ -129,7 +130,7 @@ def _acquire_within(
     }
     if _permit_count(options) > 1:
         return _acquire_permit(manager.semaphore(name, options.permits, **lock_options))
-    has_custom_client = bool(manager._redlock_route().server_set.delegated)
+    has_custom_client = bool(route_of(manager).server_set.delegated)
     if options.shared:
         if has_custom_client:
             raise ValueError("--shared requires native connections, but a URL has an unsupported option")
@@ -221,7 +222,7 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
 
 def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
     lock_value = lease.key.decode()
-    key, _ = split_permit(lease._state.names[0])
+    key, _ = split_permit(state_of(lease).names[0])
     holders = f"{digest(lease.key)} {digest(key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": lock_value, "REDLOCK_HOLDERS": holders}
     for inherited in ("REDLOCK_TOKEN", "REDLOCK_PERMIT"):  # from an enclosing `redlock run`
@@ -239,7 +240,7 @@ def _report_exit(out: Output, lease: Lease, options: argparse.Namespace, child_e
     """Report how the child exited. Return its exit code, or ``LOST`` after a loss or ``--max-hold``."""
     name = options.name
     reason = lease.lost.reason or "unavailable"
-    cause = describe_loss(reason, lease._state.loss_cause, options.max_hold)
+    cause = describe_loss(reason, state_of(lease).loss_cause, options.max_hold)
     loss = f"{printable(name)}: the lock was lost ({reason}): {cause}"
     if child_exit is None:
         out.error("lost", f"{loss}; the command was not started", name=name, reason=reason)

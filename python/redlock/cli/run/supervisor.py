@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 
 from redlock import Lease
 from redlock._redlock import now, printable
+from redlock.cli.internals import state_of
 from redlock.cli.output import Output
 from redlock.cli.run.child import Child, Ending
 from redlock.cli.run.group import POLL_INTERVAL, group_exists, terminate
@@ -67,9 +68,9 @@ class Supervisor:
         self._watchdog = watchdog
         self._name = printable(options.name)
         self._kill_after: float = options.kill_after
-        self._max_hold_at: float = inf if options.max_hold is None else now() - lease._state.age + options.max_hold
+        self._max_hold_at: float = inf if options.max_hold is None else now() - state_of(lease).age + options.max_hold
         # In an outage, SIGTERM is sent this long before the expiry. With a longer --kill-after, SIGKILL comes after it.
-        self._notice: float = min(self._kill_after, lease._state.ttl / 4)
+        self._notice: float = min(self._kill_after, state_of(lease).ttl / 4)
         self._phase = _Phase.RUNNING
         self._due_at: float | None = None  # when the phase takes its next step, if it has one
         self._cause: Cause | None = None
