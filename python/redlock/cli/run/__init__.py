@@ -19,7 +19,7 @@ from redlock import (
     Semaphore,
 )
 from redlock._core.exceptions import describe_loss
-from redlock._core.semaphore import split_permit
+from redlock._core.permits import split_permit
 from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
