@@ -96,3 +96,8 @@ def choose_backend(clients: Iterable[object]) -> Backend:
     if len(backends) == 1:
         return backends.pop()
     return _DEFAULT_BACKEND
+
+
+def is_pipeline(item: object) -> bool:
+    """Return whether ``item`` is a Redis pipeline, whose methods buffer commands instead of sending them."""
+    return any(base.__name__.endswith("Pipeline") for base in type(item).__mro__)

@@ -10,8 +10,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from redlock._clients.servers import ServerSet
-from redlock._core.checks import NO_GUARDS, Guards
+from redlock._clients.servers import NO_GUARDS, Guards, ServerSet
 from redlock._core.types import Encodable, Item
 from redlock._redlock import Counters, Operation, Outcome, is_unchanged, printable, short_repr
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from redlock import Redlock
 from redlock._clients.urls import CANNOT_PARSE, MAX_SERVERS, MAX_URLS_LENGTH, find_url_error, split_urls
-from redlock._core.checks import find_prefix_error
+from redlock._core.redlock import find_prefix_error
 from redlock._redlock import Outcome
 
 STDIN = "-"
