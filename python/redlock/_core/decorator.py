@@ -1,19 +1,33 @@
-"""Decorator logic shared by threads and asyncio: choosing the lock for each call."""
+"""Decorator logic shared by threads and asyncio: what can be decorated, and which lock each call uses."""
 
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from inspect import Parameter
+from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 from uuid import UUID
 
-from redlock._core.checks import parameters_of
+from redlock._core.checks import is_deferred, parameters_of
 from redlock._core.types import Per, as_text
 from redlock._redlock import encode, lock_name, printable, short_repr
 
 L = TypeVar("L")
+T = TypeVar("T")
 
 # Matches a format-string field, and captures the variable name at its start.
 _FIELD = re.compile(r"\{(?P<variable>\w+)(?:[.\[!:][^{}]*)?\}")
+
+# The queue of each task class. Matched by name to avoid importing the packages.
+_QUEUE_OF_TASK = {
+    "celery.app.task.Task": "Celery",
+    "celery.local.Proxy": "Celery",  # stands in for a task until the app is finalized, and for every shared task
+    "dramatiq.actor.Actor": "Dramatiq",
+    "dramatiq.generic.GenericActor": "Dramatiq",
+    "huey.api.TaskWrapper": "Huey",
+    "procrastinate.tasks.Task": "Procrastinate",
+    "taskiq.decor.AsyncTaskiqDecoratedTask": "taskiq",
+}
+_MAX_WRAPPERS = 100  # a chain of `__wrapped__` attributes can be a cycle
 
 
 class BaseDecorator(Generic[L]):
@@ -104,3 +118,54 @@ def _suggest_arguments(template: str, field: re.Match[str], parameters: Mapping[
     lambda_parameters = ", ".join(str(each.replace(annotation=each.empty)) for each in parameters.values())
     lambda_body = variable if suffix == "{" + variable + "}" else "f" + repr(suffix)
     return f'"{stem}", per=lambda {lambda_parameters}: {lambda_body}'
+
+
+def check_lockable(function: object) -> None:
+    """Raise ``TypeError`` for a class, and for a task that a queue has already registered without the lock."""
+    if issubclass(type(function), type):  # `isinstance` would evaluate a lazy proxy
+        raise TypeError(
+            f"cannot decorate {function!r}, because only its constructor would hold the lock; "
+            "decorate the method that does the work, such as a Django command's handle, or else __init__"
+        )
+
+    layer = function
+    for _ in range(_MAX_WRAPPERS):
+        if queue := _find_queue(layer):
+            raise TypeError(
+                f"cannot decorate a {queue} task, because workers would run it without the lock; "
+                "put the lock's decorator below the task's decorator, directly above the def, "
+                "or, to lock only a direct call of the task, put that call in a with block"
+            )
+        layer = getattr(layer, "__wrapped__", None)
+        if layer is None:
+            return
+
+
+def _find_queue(task: object) -> str | None:
+    """Return the name of the queue that ``task`` belongs to, or ``None`` if it is not a task."""
+    if type(task) is FunctionType and task.__globals__.get("__name__") == "huey.contrib.djhuey":
+        return "Huey" if hasattr(task, "call_local") else None  # `on_commit_task` sets that, and `close_db` doesn't
+    queues = (_QUEUE_OF_TASK.get(f"{base.__module__}.{base.__name__}") for base in type(task).__mro__)
+    return next(filter(None, queues), None)
+
+
+def check_finished(function: object, result: T) -> T:
+    """Return ``result``, the return value of ``function``, unless it represents deferred work.
+
+    Raises:
+        TypeError: ``result`` is a coroutine, a generator, an unfinished future or a similar lazy object.
+    """
+    if is_deferred(result) and not _is_done(result):
+        what = f"a {type(result).__name__}, which would run after the lock is released"
+        advice = (
+            "await it while holding an AsyncRedlock lock"
+            if isinstance(result, Awaitable)
+            else "acquire the lock in the function body"
+        )
+        raise TypeError(f"{function!r} returned {what}; {advice}")
+    return result
+
+
+def _is_done(future: object) -> bool:
+    done = getattr(future, "done", None)
+    return callable(done) and done() is True

@@ -1,12 +1,13 @@
-"""The lock decorator for threads."""
+"""The lock decorator for threads, which rejects coroutine and generator functions."""
 
 import functools
+import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
-from redlock._core.checks import check_finished, check_lockable, check_plain_function
-from redlock._core.decorator import BaseDecorator
+from redlock._core.checks import SuspendingKind, suspending_kind
+from redlock._core.decorator import BaseDecorator, check_finished, check_lockable
 from redlock._core.exceptions import LockContended
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ class Decorator(BaseDecorator[AbstractContextManager[object]]):
     def __call__(self, function: Callable[P, R]) -> Callable[P, R]:
         """Decorate a function. See :meth:`Mutex.__call__` for the exceptions raised."""
         check_lockable(function)
-        check_plain_function(function)
+        _check_plain_function(function)
         self._check_name(function)
 
         @functools.wraps(function)
@@ -39,3 +40,20 @@ class Decorator(BaseDecorator[AbstractContextManager[object]]):
             return None
 
         return wrapper
+
+
+def _check_plain_function(function: Callable[..., Any]) -> None:
+    """Raise ``TypeError`` unless a :class:`redlock.Redlock` lock can decorate ``function``."""
+    if not callable(function):
+        raise TypeError(f"a lock can only decorate a callable, not {function!r:.80}")
+
+    kind = suspending_kind(function)
+    if kind is SuspendingKind.COROUTINE:
+        raise TypeError(
+            f"{function!r} is a coroutine function; use AsyncRedlock, since Redlock would block the event loop, "
+            "and put its decorator directly above the async def"
+        )
+    if kind is SuspendingKind.GENERATOR:
+        is_async = inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
+        advice = "acquire the lock in the function body" + (", using AsyncRedlock" if is_async else "")
+        raise TypeError(f"{function!r} is a generator function, which would run after the lock is released; {advice}")
