@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
 
-from redlock._core.checks import SuspendingKind, suspending_kind
+from redlock._core.callables import SuspendingKind, suspending_kind
 from redlock._core.decorator import BaseDecorator, check_finished, check_lockable
 from redlock._core.exceptions import LockContended
 

@@ -7,7 +7,7 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 from uuid import UUID
 
-from redlock._core.checks import is_deferred, parameters_of
+from redlock._core.callables import is_deferred, parameters_of
 from redlock._core.types import Per, as_text
 from redlock._redlock import encode, lock_name, printable, short_repr
 

@@ -33,7 +33,7 @@ from redlock._clients.redis_py.settings import (
     live_settings,
 )
 from redlock._clients.redis_py.tls import tls_settings
-from redlock._core.checks import parameters_of
+from redlock._core.callables import parameters_of
 from redlock._core.types import Item, SupportsSetEval
 from redlock._redlock import Endpoint
 

@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
-from redlock._core.checks import SuspendingKind, suspending_kind
+from redlock._core.callables import SuspendingKind, suspending_kind
 
 _LIBRARIES = frozenset({"redis", "valkey"})
 # The methods that tests patch, on a client instance or on a class.

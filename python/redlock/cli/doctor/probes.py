@@ -7,7 +7,7 @@ from redis.retry import Retry
 
 from redlock._clients.redis_py.clients import create_client, create_clients
 from redlock._clients.redis_py.module import base_connection_class
-from redlock._core.checks import parameters_of
+from redlock._core.callables import parameters_of
 from redlock.cli.servers import validate_urls
 
 

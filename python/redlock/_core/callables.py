@@ -1,4 +1,4 @@
-"""Validation of arguments and return values. Names and durations are validated in ``src/python/arguments.rs``."""
+"""Inspects the user's callables: their signatures, and whether a call defers its work, as a coroutine does."""
 
 import inspect
 import sys
