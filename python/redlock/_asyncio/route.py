@@ -23,18 +23,18 @@ class AsyncRoute(BaseRoute):
     manager: _AsyncManager
 
     def run(
-        self, operation: Operation, started: Awaitable[None] | None = None, *, before_wait: BeforeWait | None = None
+        self, operation: Operation, before_wait: BeforeWait | None = None, *, started: Awaitable[None] | None = None
     ) -> Coroutine[Any, Any, Outcome]:
         """Run an operation, wrapped in the hooks. Never leaks a lock, even on an exception or a timeout.
 
         If the operation was already started with :meth:`start`, pass that method's result as ``started``.
         """
         if self.hooks:
-            return self._run_with_hooks(operation, started, before_wait)
-        return self.run_without_hooks(operation, started, before_wait)
+            return self._run_with_hooks(operation, before_wait, started=started)
+        return self.run_without_hooks(operation, before_wait, started=started)
 
     async def run_without_hooks(
-        self, operation: Operation, started: Awaitable[None] | None = None, before_wait: BeforeWait | None = None
+        self, operation: Operation, before_wait: BeforeWait | None = None, *, started: Awaitable[None] | None = None
     ) -> Outcome:
         """Perform each step of an operation, and release any lock that will not reach the caller."""
         try:
@@ -59,11 +59,11 @@ class AsyncRoute(BaseRoute):
         return outcome
 
     async def _run_with_hooks(
-        self, operation: Operation, started: Awaitable[None] | None, before_wait: BeforeWait | None
+        self, operation: Operation, before_wait: BeforeWait | None, *, started: Awaitable[None] | None
     ) -> Outcome:
         try:
             with self.wrap_in_hooks(operation):
-                await self.run_without_hooks(operation, started, before_wait)
+                await self.run_without_hooks(operation, before_wait, started=started)
 
             # Read the outcome again: a slow hook uses up some of the lock's validity, or all of it.
             outcome = self.server_set.engine.outcome(operation)
