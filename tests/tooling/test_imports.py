@@ -43,10 +43,12 @@ def test_imports_have_no_cycle():
         statements = ast.walk(ast.parse(path.read_text()))
         graph[name] = {each for statement in statements for each in imported(statement)}
     assert graph["redlock"] > {"redlock._threads.redlock"}
+    assert graph["redlock.cli.doctor"] > {"redlock.cli.doctor.checks"}
+    assert graph["redlock.cli.run"] > {"redlock.cli.run.child"}
     TopologicalSorter(graph).prepare()  # raises CycleError if there is a cycle
 
 
-@pytest.mark.parametrize("name", [each for each in MODULES if each != "redlock" and "cli" not in each])
+@pytest.mark.parametrize("name", [each for each in MODULES if each != "redlock" and not each.startswith("redlock.cli")])
 def test_no_function_level_imports(name):
     """A child that is forked while another thread imports a module would wait for that import forever."""
     nodes = ast.walk(ast.parse(MODULES[name].read_text()))
