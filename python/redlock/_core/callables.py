@@ -11,7 +11,6 @@ from typing import Any
 if sys.version_info >= (3, 14):
     from annotationlib import Format
 
-
 # The types of results that do their work later: when they are awaited, iterated or entered.
 _LAZY_TYPES = (Coroutine, Generator, AsyncGenerator, ContextDecorator, AsyncContextDecorator, map, filter)
 

@@ -127,8 +127,3 @@ def lock_name(options: argparse.Namespace) -> bytes:
 def replies(outcome: Outcome) -> list[tuple[str, str]]:
     """Return each server's name and reply, which the public API does not expose."""
     return list(zip(outcome.names, outcome.votes, strict=False))
-
-
-def names(manager: Redlock) -> list[str]:
-    """Return each server's address and database, without credentials."""
-    return [each.name for each in manager.stats().servers]

@@ -34,7 +34,7 @@ def status(options: argparse.Namespace) -> int:
             key, name = printable(options.prefix + options.name), printable(options.name.removeprefix(options.prefix))
             out.warn(f"the name already starts with the prefix, so the key {key} was checked; did you mean {name}?")
         return FAILURE
-    lines = [describe(lock, len(servers.names(manager)))]
+    lines = [describe(lock, len(manager.stats().servers))]
     lines += [f"  waiter {number}: {_describe_waiter(each)}" for number, each in enumerate(lock.waiters, start=1)]
     out.result(as_json(lock), "\n".join(lines))
     return SUCCESS
@@ -49,7 +49,7 @@ def list_locks(options: argparse.Namespace) -> int:
             locks = manager.locks(os.fsencode(options.pattern), on_progress=progress.show)
     except QuorumUnavailable as error:
         return out.outage(options.pattern, error.servers)
-    server_count = len(servers.names(manager))
+    server_count = len(manager.stats().servers)
     rows = [row for lock in locks for row in _rows(lock, server_count)]
     text = format_table(_HEADINGS, rows, color=use_color()) if rows else "no locks"
     out.result({"locks": [as_json(lock) for lock in locks]}, text)
