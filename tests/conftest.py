@@ -154,7 +154,7 @@ class Masters(Protocol):
     """The `masters` fixture."""
 
     def __call__(self, count: int) -> list[Server]:
-        """Return ``count`` running servers without keys or faults."""
+        """Return ``count`` running servers without keys or faults. A second call raises ``RuntimeError``."""
 
 
 class Spawn(Protocol):
@@ -237,7 +237,17 @@ def masters(_pools: dict[tuple[float, ...], ServerPool], round_trips: tuple[floa
     for number in registry._renewed.copy():
         registry.remove(number)
     pool = _pools.setdefault(round_trips, ServerPool(round_trips))
-    return lambda count: pool.take(kind, count)
+    was_called = False
+
+    def take(count: int) -> list[Server]:
+        nonlocal was_called
+        if was_called:
+            message = "masters() was already called by this test or a fixture; a second call would wipe those servers"
+            raise RuntimeError(message)
+        was_called = True
+        return pool.take(kind, count)
+
+    return take
 
 
 @pytest.fixture

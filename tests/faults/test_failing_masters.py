@@ -1017,14 +1017,18 @@ def test_client_name_is_set_on_connections(masters):
 
 
 @pytest.fixture
-def front(masters, make_tls_proxy):
+def server(masters):
+    return masters(1)[0]
+
+
+@pytest.fixture
+def front(server, make_tls_proxy):
     """Puts TLS in front of the test's only server."""
-    return lambda *arguments, **options: make_tls_proxy(masters(1)[0], *arguments, **options)
+    return lambda *arguments, **options: make_tls_proxy(server, *arguments, **options)
 
 
-def test_tls_accepts_trusted_ca(front, masters, authority):
+def test_tls_accepts_trusted_ca(front, server, authority):
     url = front(authority.server).url
-    (server,) = masters(1)
     assert works(Redlock([f"{url}?ssl_ca_certs={authority.ca}"]), server)
     place = {"host": "127.0.0.1", "port": int(url.rpartition(":")[2])}
     assert works(Redlock([{**place, "ssl": True, "ssl_ca_certs": str(authority.ca)}]), server)
@@ -1032,9 +1036,9 @@ def test_tls_accepts_trusted_ca(front, masters, authority):
     assert works(Redlock([f"{url.replace('127.0.0.1', 'localhost')}?ssl_ca_certs={authority.ca}"]), server)
 
 
-def test_tls_over_ipv6(front, masters, authority):
+def test_tls_over_ipv6(front, server, authority):
     tls = front(authority.server, host="::1")
-    assert works(Redlock([f"rediss://[::1]:{tls.port}?ssl_ca_certs={authority.ca}"]), masters(1)[0])
+    assert works(Redlock([f"rediss://[::1]:{tls.port}?ssl_ca_certs={authority.ca}"]), server)
 
 
 @pytest.mark.parametrize("trust", ["system roots", "another CA"])
@@ -1047,24 +1051,22 @@ def test_tls_rejects_unknown_ca(front, authority, other_authority, caplog, trust
     assert tls.accepted == 0
 
 
-def test_tls_rejects_host_name_mismatch(front, masters, authority, caplog):
+def test_tls_rejects_host_name_mismatch(front, server, authority, caplog):
     tls = front(authority.stranger)
     assert Redlock([f"{tls.url}?ssl_ca_certs={authority.ca}"], 2, 0.01).lock("r", TTL) is False
     assert "certificate" in caplog.text.lower()
     assert tls.accepted == 0
     unchecked = f"{tls.url}?ssl_ca_certs={authority.ca}&ssl_check_hostname=false"
-    assert works(Redlock([unchecked]), masters(1)[0])
+    assert works(Redlock([unchecked]), server)
 
 
-def test_tls_verification_can_be_disabled(front, masters, other_authority):
-    (server,) = masters(1)
+def test_tls_verification_can_be_disabled(front, server, other_authority):
     tls = front(other_authority.server)
     assert works(Redlock([f"{tls.url}?ssl_cert_reqs=none&ssl_check_hostname=false"]), server)
     assert works(Redlock([f"{tls.url}?ssl_cert_reqs=none"]), server)
 
 
-def test_tls_client_certificate(front, masters, authority, other_authority, caplog):
-    (server,) = masters(1)
+def test_tls_client_certificate(front, server, authority, other_authority, caplog):
     tls = front(authority.server, client_ca=authority.ca)
     trusting = f"{tls.url}?ssl_ca_certs={authority.ca}"
     own = f"&ssl_certfile={authority.client}&ssl_keyfile={authority.client_key}"

@@ -198,11 +198,12 @@ def test_tls_url_never_sends_plaintext_credentials(masters, make_proxy, logged):
 
 
 def test_invalid_private_key_is_not_quoted(masters, tmp_path):
+    (server,) = masters(1)
     broken = tmp_path / "client.pem"
     broken.write_text(f"-----BEGIN PRIVATE KEY-----\n{PASSWORD}\n{PASSWORD}=\n-----END PRIVATE KEY-----\n")
     for name in ("ssl_certfile", "ssl_keyfile", "ssl_ca_certs"):
         with pytest.raises(QuorumUnavailable, match="expected") as caught:
-            Redlock([{"port": masters(1)[0].port, "ssl": True, name: str(broken)}]).mutex("r").acquire()
+            Redlock([{"port": server.port, "ssl": True, name: str(broken)}]).mutex("r").acquire()
         assert_secret(with_locals(caught.value))
 
 

@@ -39,7 +39,7 @@ def test_overlap_after_stall():
         raise OverlapError
 
 @pytest.mark.timing
-def test_duration(request): assert request.node.execution_count == 2
+def test_duration(request, servers): assert request.node.execution_count == 2
 def test_exclusion(request): assert request.node.execution_count == 2
 """
 MAKEFILE = f"""

@@ -22,7 +22,7 @@ from support.locks import HANG_TIMEOUT
 from support.processes import is_gone, state
 from support.proxy import Mode, syn_black_hole
 from support.scripted import NIL, Action, DelayedReply
-from support.servers import NO_SETINFO, ServerKind, wait_until
+from support.servers import NO_SETINFO, ServerKind, ServerPool, wait_until
 
 VERSIONS = {ServerKind.REDIS62: (6, 2), ServerKind.REDIS82: (8, 2), ServerKind.VALKEY91: (9, 0)}
 
@@ -50,15 +50,29 @@ def test_server_has_expected_version(masters, kind):
     assert server.url == f"redis://127.0.0.1:{server.port}"
 
 
+def test_second_masters_call_raises_and_keeps_keys(masters, servers):
+    servers[0].admin.set("k", "v")
+    with pytest.raises(RuntimeError, match="already called"):
+        masters(1)
+    assert servers[0].get("k") == b"v"
+
+
+@pytest.fixture
+def pool():
+    pool = ServerPool()
+    yield pool
+    pool.stop()
+
+
 @pytest.mark.all_server_kinds
-def test_pool_resets_server(masters):
-    (server,) = masters(1)
+def test_pool_resets_server(pool, kind):
+    (server,) = pool.take(kind, 1)
     server.admin.set("k", "v")
     server.admin.config_set("maxmemory", "1mb")
     server.admin.config_set("min-replicas-to-write", "3")
     server.admin.execute_command("ACL", "SETUSER", "someone", "on", "nopass", "~*", "+get")
     server.admin.config_set("requirepass", "secret")
-    (again,) = masters(1)
+    (again,) = pool.take(kind, 1)
     assert again is server
     assert again.keys() == set()
     assert again.admin.acl_users() == ["default"]
@@ -67,10 +81,10 @@ def test_pool_resets_server(masters):
 
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
-def test_pool_revives_killed_or_frozen_server(masters, fault):
-    (server,) = masters(1)
+def test_pool_revives_killed_or_frozen_server(pool, kind, fault):
+    (server,) = pool.take(kind, 1)
     getattr(server, fault)()
-    (again,) = masters(1)
+    (again,) = pool.take(kind, 1)
     assert again is server
     assert client_of(again).ping()
 
