@@ -36,6 +36,7 @@ def _setup_message(missing: str) -> str:
 
 try:
     from redlock._clients.servers import warn_once
+    from redlock._core.lease import _DEADLOCK_WARNINGS
     from redlock._core.registry import Registry
     from redlock._redlock import close_unused, finish
     from support.background import BACKGROUND_LOOP
@@ -223,9 +224,10 @@ def round_trips() -> tuple[float, ...]:
 
 @pytest.fixture(autouse=True)
 def _nothing_shared() -> None:
-    """Close the shared pools, so that this test does not inherit connections or health state from earlier tests."""
+    """Keep this test from inheriting connections, health state or the rate limits of warnings from earlier tests."""
     close_unused(used_too=True)
     warn_once.cache_clear()
+    _DEADLOCK_WARNINGS.clear()
 
 
 @pytest.fixture

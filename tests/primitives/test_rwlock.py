@@ -20,7 +20,6 @@ import redis
 
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core import reads
-from redlock._core.lease import _DEADLOCK_WARNINGS
 from redlock._redlock import READ_LOCK_MARKER, READ_LOCK_SCRIPT
 from redlock.testing import MemoryServers
 from support.clients import CustomClient
@@ -673,7 +672,6 @@ def test_possible_deadlock_with_reader_is_logged(client, pool, caplog, monkeypat
     """FastAPI runs a plain dependency and its handler as two callers, so the library cannot see the nesting."""
     monkeypatch.setattr("redlock._core.registry.DEADLOCK_WARNING_DELAY", 0.1)
     monkeypatch.setattr("redlock._core.registry.CHECK_INTERVAL", 0.05)  # the interval between checks
-    _DEADLOCK_WARNINGS.clear()
     lock = client().rwlock("r")
     with lock.read:
         if side == "read":
