@@ -251,8 +251,8 @@ test-slow: $(TESTABLE) # run the slow tests, including the variants for other ev
 
 # `test-matrix` runs all slow tests on the oldest Python, so these are the ones that can behave differently on another.
 test-slow-debug: $(TESTABLE) # run the slow tests that `make check` needs on the debug build
-	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (timing or check)' \
-		-k '(runtime or not one_python) and not (valkey91 or (uvloop and not test_asyncio_))'
+	$(BIN)/python -m pytest $(PARALLEL) \
+		-m 'slow and not (timing or check or one_python or valkey91) and (event_loop or not uvloop)'
 
 test-timing: $(TESTABLE) release # run the tests that depend on real durations; needs an idle machine
 	$(RELEASE)/python -m pytest $(PARALLEL) -m timing
@@ -286,8 +286,9 @@ test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py 
 WITH_REDIS_PY = packages=$$(ls -d "$(CURDIR)"/.venvs/$1/lib/*/site-packages/redis) && PYTHONPATH=$${packages%/redis}
 WITH_OLDEST_REDIS_PY = $(call WITH_REDIS_PY,oldest-redis-py)
 
+# The next two steps list their files, because not every test module can be imported with this redis-py.
 test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the tests sensitive to the redis-py version
-	$(WITH_OLDEST_REDIS_PY) $(BIN)/python -m pytest $(PARALLEL) -m 'not (timing or check)' -k 'not uvloop' \
+	$(WITH_OLDEST_REDIS_PY) $(BIN)/python -m pytest $(PARALLEL) -m 'not (timing or check or uvloop)' \
 		tests/cli/test_{doctor,output_and_options}.py \
 		tests/compat/test_{constructor,differential,overrides_and_doubles}.py \
 		tests/failover/test_{cluster,sentinel}.py \
@@ -295,7 +296,7 @@ test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the te
 		tests/security/test_{credentials,expiring_credentials,secrets,tls}.py
 
 test-timing-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed release # test short timeouts on that version
-	$(WITH_OLDEST_REDIS_PY) $(RELEASE)/python -m pytest --numprocesses=2 -k short_timeouts \
+	$(WITH_OLDEST_REDIS_PY) $(RELEASE)/python -m pytest --numprocesses=2 -m short_timeouts \
 		tests/compat/test_differential.py tests/failover/test_sentinel.py
 
 test-redis-py-7: $(TESTABLE) .venvs/redis-py-7/.installed # check for leaks on a redis-py whose reprs show passwords

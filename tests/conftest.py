@@ -115,6 +115,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Mark the variants of a test for other event loops and other kinds of server as ``slow``.
 
+    Also mark a variant with the name of its server, or with ``uvloop``, so that `-m` can select it.
     Drop redundant variants. For `.ci/run`, rerun a failed ``timing`` test, unless it hung or saw two holders.
     """
     items[:] = [item for item in items if not _is_redundant(item)]
@@ -123,6 +124,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.flaky(reruns=1, reruns_delay=2, rerun_except=NEVER_RERUN))
         if _uses_other_server(item) or _uses_other_loop(item):
             item.add_marker("slow")
+        if isinstance(server := _parameter(item, "kind"), ServerKind):
+            item.add_marker(server.label)
+        if "uvloop" in item.name:
+            item.add_marker("uvloop")
 
 
 def _is_redundant(item: pytest.Item) -> bool:

@@ -213,6 +213,7 @@ SHORT_TIMEOUTS = "socket_timeout=0.1&socket_connect_timeout=0.1"
 
 
 @pytest.mark.timing
+@pytest.mark.short_timeouts
 @pytest.mark.parametrize("timeouts", ["socket_timeout=0.1", "socket_connect_timeout=0.1", SHORT_TIMEOUTS])
 def test_short_timeouts_limit_each_step_of_connecting(run, masters, make_proxy, make_tls_proxy, authority, timeouts):
     proxy = make_proxy(make_tls_proxy(masters(1)[0], authority.server))
@@ -222,6 +223,7 @@ def test_short_timeouts_limit_each_step_of_connecting(run, masters, make_proxy, 
 
 
 @pytest.mark.timing
+@pytest.mark.short_timeouts
 def test_short_timeouts_skip_unresponsive_sentinel(run, masters, kind, scripted):
     (master,) = masters(1)
     unresponsive = scripted(lambda _: Action.SILENCE)
@@ -242,6 +244,7 @@ def test_short_timeouts_skip_unresponsive_sentinel(run, masters, kind, scripted)
 
 
 @pytest.mark.timing
+@pytest.mark.short_timeouts
 @pytest.mark.parametrize("options", ["socket_timeout=0.1", SHORT_TIMEOUTS])
 def test_short_timeouts_abandon_lost_handshake(run, scripted, options):
     server = scripted(lambda command: Action.SILENCE if command.connection == 1 else None)
@@ -269,6 +272,7 @@ os.kill(pid, signal.SIGCONT)
 
 
 @pytest.mark.timing
+@pytest.mark.short_timeouts
 @pytest.mark.parametrize("fault", ["frozen", "frozen after use", "frozen in SELECT", "frozen in TLS", "dropping SYNs"])
 def test_short_timeouts_fail_as_fast_as_redlock_py(redlock_py, spawn, fault):
     server = spawn()

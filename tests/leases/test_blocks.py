@@ -29,6 +29,8 @@ from support.locks import (
 from support.programs import Program, run
 from support.servers import wait_until
 
+pytestmark = pytest.mark.newest_python
+
 # -- entering and exiting ----------------------------------------------------------------------------------------------
 
 

@@ -13,6 +13,8 @@ import pytest
 from redlock import LockContended
 from support.locks import amanager, manager, nothing_left
 
+pytestmark = pytest.mark.newest_python
+
 
 @pytest.mark.parametrize("make", [manager, amanager])
 def test_decorator_holds_lock_during_call(servers, make):

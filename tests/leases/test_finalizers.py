@@ -10,6 +10,8 @@ import pytest
 from support.locks import nothing_left
 from support.programs import run, source_of
 
+pytestmark = pytest.mark.newest_python
+
 PROGRAM = source_of("finalizers")
 
 

@@ -9,6 +9,8 @@ import pytest
 
 import redlock
 
+pytestmark = pytest.mark.newest_python
+
 HINTS = """
 import sys, typing, inspect
 import redlock

@@ -15,6 +15,8 @@ from redlock.testing import MemoryServers
 from support.locks import amanager, nothing_left
 from support.loops import run
 
+pytestmark = pytest.mark.newest_python
+
 
 def test_locked_sees_other_clients(interface, masters):
     servers = masters(1)

@@ -11,6 +11,8 @@ import pytest
 from support.locks import manager
 from support.servers import wait_until
 
+pytestmark = pytest.mark.newest_python
+
 lock_tests = pytest.importorskip("test.lock_tests", reason="this Python was installed without its test package")
 
 NOT_APPLICABLE = {

@@ -13,7 +13,10 @@ from redlock import AsyncRedlock, Redlock
 from support.locks import amanager, manager, nothing_left
 from support.loops import run
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations eagerly")
+pytestmark = [
+    pytest.mark.skipif(sys.version_info < (3, 14), reason="older versions evaluate annotations eagerly"),
+    pytest.mark.newest_python,
+]
 
 if sys.version_info >= (3, 14):
 

@@ -11,6 +11,8 @@ import pytest
 from redlock import AsyncRedlock, Redlock
 from redlock.testing import MemoryServers
 
+pytestmark = pytest.mark.newest_python
+
 DECORATORS = {
     "mutex": lambda dlm, name, **options: dlm.mutex(name, **options),
     "semaphore": lambda dlm, name, **options: dlm.semaphore(name, 1, **options),

@@ -23,10 +23,10 @@ from redlock.testing import MemoryServers
 from support.locks import nothing_left
 from support.programs import Program, source_of
 
+pytestmark = pytest.mark.newest_python
+
 SECONDS = float(os.environ.get("STORM_SECONDS") or 2)
 SEED = int(os.environ.get("SEED") or 1)  # `make` passes an empty value
-
-pytestmark = pytest.mark.one_python
 
 
 def storm(servers, method):

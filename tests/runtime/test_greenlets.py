@@ -192,7 +192,6 @@ say(while_held)
     assert len({server.get("r") for server in servers} - {None}) == 1
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 @pytest.mark.linux("epoll")
 def test_no_spurious_wakeup_after_lock_or_unlock(program, masters):
@@ -216,7 +215,6 @@ say(short)
     assert output == ["0"]
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 @pytest.mark.parametrize("hung", [1, 2, 3])
 def test_waiting_for_hung_masters_yields(program, masters, hung):
@@ -239,7 +237,6 @@ with Ticking() as ticking:
     nothing_left(servers[hung:])
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_lock_with_host_name(program, masters):
     """The engine looks up the name in its own thread, which monkey-patching does not affect."""
@@ -257,7 +254,6 @@ say(bool(lock))
     nothing_left([server])
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_lock_with_descriptors_exhausted(program, masters):
     servers = masters(3)
@@ -431,7 +427,6 @@ say(short.lease.lost.wait())
     nothing_left(servers)
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_descriptors_above_fd_setsize(program, servers):
     source = """
@@ -450,9 +445,8 @@ with dlm.mutex("r", ttl=20, timeout=10):
 # -- partial monkey patching -------------------------------------------------------------------------------------------
 
 MODULES = ("socket", "select", "time", "thread")
-COMMON_SUBSET = ("socket", "time")  # import grequests
 SUBSETS = [
-    pytest.param(subset, id="+".join(subset), marks=() if subset == COMMON_SUBSET else pytest.mark.one_python)
+    pytest.param(subset, id="+".join(subset))
     for size in range(1, len(MODULES) + 1)
     for subset in itertools.combinations(MODULES, size)
 ]

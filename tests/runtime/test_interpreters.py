@@ -20,6 +20,8 @@ from support.locks import TTL, amanager, held, manager, nothing_left, with_long_
 from support.programs import Program, run
 from support.servers import wait_until
 
+pytestmark = pytest.mark.newest_python
+
 HANG_TIMEOUT = 20.0  # seconds: a program that takes longer hangs
 
 needs_proc = pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="counts descriptors in /proc")  # noqa: PTH112

@@ -1045,7 +1045,6 @@ def test_no_memory_leak(masters):
     assert grown < 1_000_000  # ten bytes per pair
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="reads /proc")
 def test_no_descriptor_leak_while_masters_fail(masters):
@@ -1077,7 +1076,6 @@ def test_no_descriptor_leak_while_masters_fail(masters):
     nothing_left(servers[2:])
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 @pytest.mark.linux("valgrind")
 @pytest.mark.skipif(shutil.which("valgrind") is None, reason="needs valgrind")
