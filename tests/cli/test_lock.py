@@ -23,12 +23,12 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
 
-TTL = "300000"  # ms; outlasts many process startups on a busy machine
+TTL_MS = "300000"  # outlasts many process startups on a busy machine
 
 
 def test_lock_prints_key_that_unlock_accepts(masters):
     servers = masters(3)
-    code, out, err = run_cli(*urls(servers), "lock", "r", TTL)
+    code, out, err = run_cli(*urls(servers), "lock", "r", TTL_MS)
     assert (code, err) == (0, "ok\n")
     assert re.fullmatch(r"[A-Za-z0-9]{22}\n", out)
     key = out.strip()
@@ -40,9 +40,9 @@ def test_lock_prints_key_that_unlock_accepts(masters):
 @pytest.mark.slow
 def test_quiet_hides_conflicts_but_not_errors(masters):
     servers = masters(3)
-    code, out, err = run_cli(*urls(servers), "--quiet", "lock", "r", TTL)
+    code, out, err = run_cli(*urls(servers), "--quiet", "lock", "r", TTL_MS)
     assert (code, len(out), err) == (0, 23, "")
-    assert run_cli(*urls(servers), "--quiet", "lock", "r", TTL, "--retry-count=0") == (1, "", "")
+    assert run_cli(*urls(servers), "--quiet", "lock", "r", TTL_MS, "--retry-count=0") == (1, "", "")
     assert run_cli(*urls(servers), "--quiet", "run", "r", "--", "echo", "no") == (75, "", "")
     lost = "failed: no server held the lock with the given KEY\n"
     assert run_cli(*urls(servers), "--quiet", "unlock", "r", "wrong") == (1, "", lost)
@@ -50,7 +50,7 @@ def test_quiet_hides_conflicts_but_not_errors(masters):
     servers[1].kill()
     # For a held lock, one "refused" vote and one error would decide the attempt, which then counts as a conflict.
     for words in (
-        ["lock", "free", TTL, "--retry-count=0"],
+        ["lock", "free", TTL_MS, "--retry-count=0"],
         ["run", "free", "--", "echo", "no"],
         ["unlock", "r", out.strip()],
     ):
@@ -59,19 +59,19 @@ def test_quiet_hides_conflicts_but_not_errors(masters):
         outage = "cannot use a majority of the Redis servers"
         message = f"free: {outage}; the command was not run" if words[0] == "run" else outage
         assert err.startswith(f"error: {message}\n  127.0.0.1:")
-    code, out, err = run_cli("--quiet", "--redis", "http://h", "lock", "r", TTL)
+    code, out, err = run_cli("--quiet", "--redis", "http://h", "lock", "r", TTL_MS)
     assert (code, out) == (2, "")
     assert err.startswith("error: ")
 
 
 def test_lock_conflict_exits_1(masters, run):
     servers = masters(3)
-    assert run(*urls(servers), "lock", "r", TTL)[0] == 0
-    assert run(*urls(servers), "lock", "r", TTL, "--retry-count=1", "--retry-delay=10") == (1, "", "failed\n")
+    assert run(*urls(servers), "lock", "r", TTL_MS)[0] == 0
+    assert run(*urls(servers), "lock", "r", TTL_MS, "--retry-count=1", "--retry-delay=10") == (1, "", "failed\n")
 
 
 @pytest.mark.parametrize(
-    "words", [["lock", "r", TTL, "--retry-count=0"], pytest.param(["unlock", "r", "key"], marks=pytest.mark.slow)]
+    "words", [["lock", "r", TTL_MS, "--retry-count=0"], pytest.param(["unlock", "r", "key"], marks=pytest.mark.slow)]
 )
 def test_outage_exits_3_and_lists_servers(masters, words):
     servers = masters(3)
@@ -89,7 +89,7 @@ def test_outage_exits_3_and_lists_servers(masters, words):
 def test_lock_and_unlock_tolerate_dead_minority(masters):
     servers = masters(3)
     servers[0].kill()
-    code, out, err = run_cli(*urls(servers), "lock", "r", TTL)
+    code, out, err = run_cli(*urls(servers), "lock", "r", TTL_MS)
     assert (code, err) == (0, "ok\n")
     assert run_cli(*urls(servers), "unlock", "r", out.strip()) == (0, "", "ok\n")
     nothing_left(servers[1:])
@@ -100,15 +100,15 @@ def test_lock_names_are_locale_independent(masters):
     """Otherwise two machines could hold the same lock."""
     (server,) = masters(1)
     ascii_only = {"LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
-    assert run_cli(*urls([server]), "lock", "Zähler", TTL, env=ascii_only)[0] == 0
+    assert run_cli(*urls([server]), "lock", "Zähler", TTL_MS, env=ascii_only)[0] == 0
     assert server.keys() == {"Zähler".encode()}
-    assert run_cli(*urls([server]), "lock", "Zähler", TTL, "--retry-count=0") == (1, "", "failed\n")
+    assert run_cli(*urls([server]), "lock", "Zähler", TTL_MS, "--retry-count=0") == (1, "", "failed\n")
 
 
 @pytest.mark.parametrize("key", ["wrong", "b'wrong'"])
 def test_unlock_with_wrong_key_exits_1(masters, key, run):
     servers = masters(3)
-    _, out, _ = run(*urls(servers), "lock", "r", TTL)
+    _, out, _ = run(*urls(servers), "lock", "r", TTL_MS)
     assert run(*urls(servers), "unlock", "r", key) == (
         1,
         "",
@@ -121,7 +121,7 @@ def test_unlock_with_wrong_key_exits_1(masters, key, run):
 def test_urls_from_environment(masters, separator, run):
     servers = masters(3)
     env = {"REDLOCK_URLS": separator.join(server.url for server in servers)}
-    code, out, _ = run("lock", "r", TTL, env=env)
+    code, out, _ = run("lock", "r", TTL_MS, env=env)
     assert code == 0
     assert held(servers).count(out.strip().encode()) >= 2
     assert run("unlock", "r", out.strip(), env=env)[0] == 0
@@ -137,7 +137,7 @@ def test_sentinel_url_is_not_split_at_commas(scheme, run):
 
 
 def test_restart_guard_is_converted_to_seconds():
-    options = parser.build().parse_args(["--redis=redis://h", "lock", "r", TTL, "--restart-guard=1500ms"])
+    options = parser.build().parse_args(["--redis=redis://h", "lock", "r", TTL_MS, "--restart-guard=1500ms"])
     assert (
         create_manager(options)._redlock_state.guards
         == redlock.Redlock(["redis://h"], restart_guard=1.5)._redlock_state.guards
@@ -146,11 +146,11 @@ def test_restart_guard_is_converted_to_seconds():
 
 def test_redis_option_overrides_environment(masters, run):
     servers = masters(2)
-    assert run(*urls(servers[:1]), "lock", "r", TTL, env={"REDLOCK_URLS": servers[1].url})[0] == 0
+    assert run(*urls(servers[:1]), "lock", "r", TTL_MS, env={"REDLOCK_URLS": servers[1].url})[0] == 0
     assert [server.keys() for server in servers] == [{b"r"}, set()]
 
 
-@pytest.mark.parametrize("words", [["lock", "r", TTL], ["run", "r", "--", "echo", "no"], ["doctor"]])
+@pytest.mark.parametrize("words", [["lock", "r", TTL_MS], ["run", "r", "--", "echo", "no"], ["doctor"]])
 def test_no_servers_is_usage_error(words, run):
     """Otherwise a cron job without its environment would run on each machine, with a lock on its own localhost."""
     code, out, err = run(*words)
@@ -160,7 +160,7 @@ def test_no_servers_is_usage_error(words, run):
 
 @pytest.mark.parametrize("empty", ["", "  ", " , "])
 def test_empty_redlock_urls_is_usage_error(empty, run):
-    code, out, err = run("lock", "r", TTL, env={"REDLOCK_URLS": empty})
+    code, out, err = run("lock", "r", TTL_MS, env={"REDLOCK_URLS": empty})
     assert (code, out) == (2, "")
     assert err == "error: REDLOCK_URLS is set but contains no URLs\n"
 
@@ -172,7 +172,7 @@ def test_empty_redlock_urls_is_usage_error(empty, run):
 )
 def test_duplicate_server_warns_once(masters, second):
     (server,) = masters(1)
-    words = ["--redis", server.url, "--redis", second.format(server.port), "lock", "r", TTL]
+    words = ["--redis", server.url, "--redis", second.format(server.port), "lock", "r", TTL_MS]
     warnings = [line for line in run_cli(*words)[2].splitlines() if line.startswith("warning: ")]
     assert len(warnings) == 1
     assert f"127.0.0.1:{server.port}" in warnings[0]
@@ -180,7 +180,7 @@ def test_duplicate_server_warns_once(masters, second):
 
 def test_retry_count_0_makes_one_attempt(scripted, run):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
-    assert run("--redis", server.url, "lock", "r", TTL, "--retry-count=0", "--retry-delay=1")[0] == 1
+    assert run("--redis", server.url, "lock", "r", TTL_MS, "--retry-count=0", "--retry-delay=1")[0] == 1
     assert len(server.named("SET")) == 1
 
 
@@ -188,7 +188,7 @@ def test_retry_count_0_makes_one_attempt(scripted, run):
 def test_retry_delay_follows_each_attempt(scripted, run):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     start = time.monotonic()
-    assert run("--redis", server.url, "lock", "r", TTL, "--retry-count=2", "--retry-delay=500")[0] == 1
+    assert run("--redis", server.url, "lock", "r", TTL_MS, "--retry-count=2", "--retry-delay=500")[0] == 1
     assert 1.5 <= time.monotonic() - start < 2
     assert len(server.named("SET")) == 3
     assert not server.named("PTTL")
@@ -196,8 +196,8 @@ def test_retry_delay_follows_each_attempt(scripted, run):
 
 def test_negative_retry_count_waits_forever(masters, run):
     servers = masters(3)
-    _, out, _ = run(*urls(servers), "lock", "r", TTL)
-    with command(*urls(servers), "lock", "r", TTL, "--retry-count=-1", "--retry-delay=10") as waiting:
+    _, out, _ = run(*urls(servers), "lock", "r", TTL_MS)
+    with command(*urls(servers), "lock", "r", TTL_MS, "--retry-count=-1", "--retry-delay=10") as waiting:
         assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
         run(*urls(servers), "unlock", "r", out.strip())
         key, err = waiting.communicate(timeout=60)
@@ -209,7 +209,7 @@ def test_negative_retry_count_waits_forever(masters, run):
 def test_unlimited_retries_survive_outage(masters):
     (server,) = masters(1)
     server.kill()
-    with command(*urls([server]), "lock", "r", TTL, "--retry-count", "-1", "--retry-delay=10") as waiting:
+    with command(*urls([server]), "lock", "r", TTL_MS, "--retry-count", "-1", "--retry-delay=10") as waiting:
         assert waiting.stderr.readline().endswith("; still waiting for lock 'r'\n")
         server.start()
         key, err = waiting.communicate(timeout=60)
@@ -219,7 +219,7 @@ def test_unlimited_retries_survive_outage(masters):
 
 def test_ctrl_c_interrupts_wait(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
-    with command("--redis", server.url, "lock", "r", TTL, "--retry-count=-1", "--retry-delay=60000") as waiting:
+    with command("--redis", server.url, "lock", "r", TTL_MS, "--retry-count=-1", "--retry-delay=60000") as waiting:
         assert waiting.stderr.readline() == "r: the lock is already held; waiting\n"
         start = time.monotonic()
         waiting.send_signal(signal.SIGINT)
@@ -287,7 +287,7 @@ from redlock.cli import main
 
 def call():
     try:
-        main(["--redis", {servers[0].url!r}, "lock", "r", "{TTL}"])
+        main(["--redis", {servers[0].url!r}, "lock", "r", "{TTL_MS}"])
     except SystemExit as end:
         codes.append(end.code)
 
@@ -358,7 +358,7 @@ def test_help_lists_exit_codes_and_environment_variables(run):
 def test_main_accepts_argv_and_raises_system_exit(masters, capsys):
     (server,) = masters(1)
     with pytest.raises(SystemExit) as caught:
-        main(["--redis", server.url, "lock", "r", TTL])
+        main(["--redis", server.url, "lock", "r", TTL_MS])
     assert caught.value.code == 0
     assert held([server]) == [capsys.readouterr().out.strip().encode()]
 
@@ -366,7 +366,7 @@ def test_main_accepts_argv_and_raises_system_exit(masters, capsys):
 def test_retry_budget_does_not_limit_first_attempt(masters, make_proxy, run):
     proxy = make_proxy(masters(1)[0])
     proxy.delay = 0.6  # longer than all the retry delays together
-    assert run("--redis", f"{proxy.url}?socket_timeout=10", "lock", "r", TTL, "--retry-delay=10")[0] == 0
+    assert run("--redis", f"{proxy.url}?socket_timeout=10", "lock", "r", TTL_MS, "--retry-delay=10")[0] == 0
 
 
 @pytest.mark.parametrize("words", [["lock", "r"], ["extend", "r", "key"]], ids=["lock", "extend"])

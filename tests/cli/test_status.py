@@ -14,7 +14,7 @@ import pytest
 
 from redlock.cli import status
 from support.command import command, urls
-from support.locks import TTL, held, manager, nothing_left, occupy, warm
+from support.locks import TTL_MS, held, manager, nothing_left, occupy, warm
 from support.servers import queue_key, wait_until
 
 pytestmark = pytest.mark.one_python
@@ -77,7 +77,7 @@ def test_status_lists_waiters(masters, run, run_json):
 
 @pytest.mark.parametrize("words", [["status", "r"], ["list"]])
 def test_outage_exits_3_but_dead_minority_does_not(servers, dlm, run, words):
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     wait_until(lambda: all(held(servers)))
     servers[0].kill()
     assert run(*urls(servers), *words)[0] == 0
@@ -90,7 +90,7 @@ def test_outage_exits_3_but_dead_minority_does_not(servers, dlm, run, words):
 def test_list_shows_only_locks(servers, dlm, run, run_json):
     assert run(*urls(servers), "list") == (0, "no locks\n", "")
     for server in servers:
-        server.admin.set("cache", "data", px=TTL)
+        server.admin.set("cache", "data", px=TTL_MS)
     with dlm.mutex("done", min_hold=60):
         pass
     semaphore = dlm.semaphore("exports", 2)
@@ -108,8 +108,8 @@ def test_list_shows_only_locks(servers, dlm, run, run_json):
 
 def test_ambiguous_value_is_marked_unverified(servers, dlm, run, run_json):
     for server in servers:
-        server.admin.set("session:1", "Zq3hVnXw8TkLmB0aYcR7sA", px=TTL)  # from secrets.token_urlsafe(16)
-    assert dlm.lock("plain", TTL)
+        server.admin.set("session:1", "Zq3hVnXw8TkLmB0aYcR7sA", px=TTL_MS)  # from secrets.token_urlsafe(16)
+    assert dlm.lock("plain", TTL_MS)
     with dlm.mutex("leased"):
         states = {each["name"]: each["holders"][0]["state"] for each in run_json(*urls(servers), "list")[1]["locks"]}
         assert states == {"leased": "held", "plain": "unverified", "session:1": "unverified"}
@@ -137,17 +137,17 @@ def test_force_unlock_lists_and_releases_permits(servers, dlm, run):
 
 
 def test_force_unlock_aborts_if_holder_changes_during_prompt(servers, dlm, run, monkeypatch):
-    old, new = dlm.lock("r", TTL), []
+    old, new = dlm.lock("r", TTL_MS), []
 
     def answer():
         dlm.unlock(old)
-        new.append(dlm.lock("r", TTL))
+        new.append(dlm.lock("r", TTL_MS))
         return "y\n"
 
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(isatty=lambda: True, readline=answer))
     code, _, err = run(*urls(servers), "unlock", "--force", "r")
     assert (code, err.endswith("failed: the lock has since changed hands\n")) == (1, True)
-    assert dlm.extend(new[0], TTL)
+    assert dlm.extend(new[0], TTL_MS)
 
 
 def test_force_unlock_does_not_delete_other_data(servers, run):

@@ -17,7 +17,7 @@ import redis
 
 from redlock import CannotObtainLock, Lock, LockContended, LockLost, MultipleRedlockException, Redlock
 from support.command import command, run_cli, urls
-from support.locks import TTL, manager, take
+from support.locks import TTL_MS, manager, take
 from support.tools import require_program
 
 pytestmark = pytest.mark.one_python
@@ -121,7 +121,7 @@ def test_errors_and_logs_tell_names_apart(masters, scripted, caplog):
 def test_engine_warnings_tell_names_apart(scripted, caplog):
     names = arbitrary_names(5)
     for name in names:
-        manager([scripted(lambda command: b"-ERR no\r\n" if command.name == "SET" else None)], 1).lock(name, TTL)
+        manager([scripted(lambda command: b"-ERR no\r\n" if command.name == "SET" else None)], 1).lock(name, TTL_MS)
     quoted = [match[1] for text in caplog.messages if (match := re.match("gave up on lock '(.*)' without", text))]
     assert len(quoted) == len(names)
     assert_printable_and_distinct(quoted)
@@ -143,7 +143,7 @@ def test_ordinary_name_is_printed_unchanged(masters, run, caplog, name):
 @pytest.mark.parametrize("prefix, name", [(b"app:", "x"), ("app:", b"x"), (memoryview(b"app:"), memoryview(b"x"))])
 def test_message_shows_key_with_bytes_prefix(masters, prefix, name):
     (server,) = masters(1)
-    server.admin.set("app:x", "another", px=TTL)
+    server.admin.set("app:x", "another", px=TTL_MS)
     with pytest.raises(LockContended, match=r"^lock 'app:x' is"):
         take(Redlock([server.url], prefix=prefix), name, timeout=0)
 
@@ -151,7 +151,7 @@ def test_message_shows_key_with_bytes_prefix(masters, prefix, name):
 def test_long_name_does_not_widen_other_rows(masters, run):
     (server,) = masters(1)
     for name in ("n" * 100_000, *range(50)):
-        server.admin.set(name, "k" * 22, px=TTL)
+        server.admin.set(name, "k" * 22, px=TTL_MS)
     out = run(*urls([server]), "list")[1]
     assert "n" * 100_000 in out
     assert len(out) < 110_000

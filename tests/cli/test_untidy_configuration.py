@@ -7,7 +7,7 @@ import io
 import pytest
 
 from redlock import AsyncRedlock, Redlock
-from support.locks import TTL
+from support.locks import TTL_MS
 
 pytestmark = pytest.mark.one_python
 
@@ -43,7 +43,7 @@ def run_with_urls(request, run, tmp_path, monkeypatch):
 )
 def test_untidy_url_finds_held_lock(masters, run_with_urls, template):
     (server,) = masters(1)
-    assert Redlock([{"port": server.port, "db": 1}]).lock("r", TTL)
+    assert Redlock([{"port": server.port, "db": 1}]).lock("r", TTL_MS)
     text = template.format(f"{server.host}:{server.port}")
     assert run_with_urls(text, "status", "r")[0] == 0
     assert Redlock.from_url(text).locked("r")
@@ -104,7 +104,7 @@ def test_untidy_prefix_is_reported(masters, run, caplog, prefix):
         Redlock.from_url(server.url, prefix=prefix)
     assert not server.keys()
 
-    assert Redlock([server.url], prefix=prefix).lock("r", TTL)
+    assert Redlock([server.url], prefix=prefix).lock("r", TTL_MS)
     assert caplog.text.count(f"the prefix {prefix!r}") == 1
     # Both ways to keep such a prefix find the same lock.
     assert Redlock.from_url(server.url, prefix=prefix.encode()).locked("r")
@@ -114,7 +114,7 @@ def test_untidy_prefix_is_reported(masters, run, caplog, prefix):
 @pytest.mark.parametrize("prefix", ["my app:", "{app}#", "l'été;"])
 def test_unusual_prefix_is_used_as_given(masters, run, caplog, prefix):
     (server,) = masters(1)
-    assert Redlock.from_url(server.url, prefix=prefix).lock("r", TTL)
+    assert Redlock.from_url(server.url, prefix=prefix).lock("r", TTL_MS)
     assert run("status", "r", env={"REDLOCK_URLS": server.url, "REDLOCK_PREFIX": prefix})[0] == 0
     assert server.keys() == {f"{prefix}r".encode()}
     assert "the prefix" not in caplog.text

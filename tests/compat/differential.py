@@ -28,7 +28,7 @@ from redlock import CannotObtainLock, Lock, MultipleRedlockException, Redlock
 
 logging.disable()
 GRACE, URLS = float(sys.argv[1]), sys.argv[2:]
-TTL = 20_000
+TTL_MS = 20_000
 CALLS = {}
 _COUNTER = itertools.count()
 
@@ -57,7 +57,7 @@ def to_json(value):
         about = [kind.__module__, kind.__name__, list(value._fields)]
         return {
             "lock": about,
-            "valid": 0 < value.validity <= TTL,
+            "valid": 0 < value.validity <= TTL_MS,
             "resource": to_json(value.resource),
             "key": to_json(value.key),
         }
@@ -109,21 +109,21 @@ def values_after_unlock(resource):
 
 @each(one=1, two=2, three=3)
 def lock(count):
-    return manager(count).lock(name(), TTL)
+    return manager(count).lock(name(), TTL_MS)
 
 
 @each(one=1, three=3)
 def lock_twice(count):
     dlm, resource = manager(count, 2), name()
-    return [dlm.lock(resource, TTL), dlm.lock(resource, TTL), manager(count).lock(resource, TTL)]
+    return [dlm.lock(resource, TTL_MS), dlm.lock(resource, TTL_MS), manager(count).lock(resource, TTL_MS)]
 
 
 @call
 def lock_unlock_lock():
     dlm, resource = manager(), name()
-    first = dlm.lock(resource, TTL)
+    first = dlm.lock(resource, TTL_MS)
     after = [dlm.unlock(first), values_after_unlock(resource)]
-    return [first, *after, dlm.lock(resource, TTL)]
+    return [first, *after, dlm.lock(resource, TTL_MS)]
 
 
 @call
@@ -138,14 +138,14 @@ def lock_expires():
 )  # fmt: skip
 def resource(value):
     dlm = manager(1)
-    acquired = dlm.lock(value, TTL)
+    acquired = dlm.lock(value, TTL_MS)
     keys = sorted(repr(key) for key in redis.StrictRedis.from_url(URLS[0]).keys("*"))
     dlm.unlock(acquired)
     kept = acquired.resource is value
     return [
         kept,
         [key for key in keys if "resource" not in key],
-        bool(dlm.lock(value, TTL)),
+        bool(dlm.lock(value, TTL_MS)),
         dlm.unlock(Lock(0, value, b"")),
     ]
 
@@ -169,7 +169,7 @@ def unlock(value):
 @call
 def unlock_twice():
     dlm, resource = manager(), name()
-    acquired = dlm.lock(resource, TTL)
+    acquired = dlm.lock(resource, TTL_MS)
     return [dlm.unlock(acquired), dlm.unlock(acquired), values_after_unlock(resource)]
 
 
@@ -181,7 +181,7 @@ def unlock_by_keyword():
 @call
 def unlock_with_the_wrong_key():
     dlm, resource = manager(1), name()
-    acquired = dlm.lock(resource, TTL)
+    acquired = dlm.lock(resource, TTL_MS)
     dlm.unlock(Lock(0, resource, b"wrong"))
     return values(resource)[0] == acquired.key
 
@@ -189,7 +189,7 @@ def unlock_with_the_wrong_key():
 @call
 def unlock_from_another_manager_with_str_key():
     resource = name()
-    acquired = manager().lock(resource, TTL)
+    acquired = manager().lock(resource, TTL_MS)
     manager().unlock(Lock(validity=0, resource=resource, key=acquired.key.decode()))
     return values_after_unlock(resource)
 
@@ -199,13 +199,13 @@ def unlock_wrong_type():
     resource = name()
     redis.StrictRedis.from_url(URLS[0]).lpush(resource, "x")
     dlm = manager(1)
-    return [dlm.lock(resource, TTL), dlm.unlock(Lock(0, resource, b"key"))]
+    return [dlm.lock(resource, TTL_MS), dlm.unlock(Lock(0, resource, b"key"))]
 
 
 @call
 def the_key_is_the_value():
     dlm, resource = manager(1), name()
-    return dlm.lock(resource, TTL).key == dlm.servers[0].get(resource)
+    return dlm.lock(resource, TTL_MS).key == dlm.servers[0].get(resource)
 
 
 # -- retries -----------------------------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ class Refusing:
 def retry_count(value):
     server = Refusing()
     dlm = Redlock([server], value, 0.001)
-    return [dlm.retry_count, dlm.lock("r", TTL), server.attempts]
+    return [dlm.retry_count, dlm.lock("r", TTL_MS), server.attempts]
 
 
 @each(default=None, zero=0, one=1, real=0.5)
@@ -282,7 +282,7 @@ def a_mix_of_items():
     items = [one, {"host": place.hostname, "port": str(place.port)}, redis.StrictRedis.from_url(three)]
     dlm = Redlock(items)
     resource = name()
-    return [dlm.lock(resource, TTL), dlm.lock(resource, TTL), dlm.servers[2] is items[2]]
+    return [dlm.lock(resource, TTL_MS), dlm.lock(resource, TTL_MS), dlm.servers[2] is items[2]]
 
 
 # -- hooks and doubles -------------------------------------------------------------------------------------------------
@@ -305,7 +305,7 @@ def hooks_overridden():
             return b"own key"
 
     dlm, resource = Own(URLS[:3], 1), "hooked"
-    acquired = dlm.lock(resource, TTL)
+    acquired = dlm.lock(resource, TTL_MS)
     dlm.unlock(acquired)
     return [acquired, seen]
 
@@ -314,7 +314,7 @@ def hooks_overridden():
 def hooks_called():
     dlm, resource = manager(1), name()
     server = dlm.servers[0]
-    first = [dlm.lock_instance(server, resource, b"k", TTL), dlm.lock_instance(server, resource, b"l", TTL)]
+    first = [dlm.lock_instance(server, resource, b"k", TTL_MS), dlm.lock_instance(server, resource, b"l", TTL_MS)]
     return [*first, dlm.unlock_instance(server, resource, b"k"), values(resource)[0], dlm.get_unique_id()]
 
 
@@ -337,7 +337,7 @@ def test_double():
 
     with mock.patch("redis.StrictRedis", Fake):
         dlm = Redlock(["redis://h"])
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     return Fake.calls
 
 

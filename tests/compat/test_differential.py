@@ -17,7 +17,7 @@ import pytest
 import redis
 
 from redlock import Lock
-from support.locks import HANG_TIMEOUT, TTL, held, manager, nothing_left, occupy
+from support.locks import HANG_TIMEOUT, TTL_MS, held, manager, nothing_left, occupy
 from support.proxy import syn_black_hole
 from support.scripted import OK, Action
 from support.servers import RESP2, wait_until
@@ -91,21 +91,21 @@ def theirs(redlock_py):
 def test_libraries_honor_each_others_locks(masters, theirs):
     servers = masters(3)
     ours = manager(servers)
-    mine = ours.lock("r", TTL)
+    mine = ours.lock("r", TTL_MS)
     assert theirs("lock", servers) is False
     assert held(servers).count(mine.key) >= 2
     ours.unlock(mine)
     nothing_left(servers)
     resource, key = theirs("lock", servers)
     assert (resource, held(servers)) == ("r", [key.encode()] * 3)
-    assert ours.lock("r", TTL) is False
+    assert ours.lock("r", TTL_MS) is False
     assert held(servers) == [key.encode()] * 3
 
 
 def test_libraries_release_each_others_locks(masters, theirs):
     servers = masters(3)
     ours = manager(servers)
-    mine = ours.lock("r", TTL)
+    mine = ours.lock("r", TTL_MS)
     theirs(mine.key.decode(), servers)
     nothing_left(servers)
     resource, key = theirs("lock", servers)
@@ -117,7 +117,7 @@ def test_libraries_release_each_others_locks(masters, theirs):
 def test_redlock_py_cannot_unlock_with_wrong_value(masters, theirs):
     servers = masters(3)
     ours = manager(servers)
-    mine = ours.lock("r", TTL)
+    mine = ours.lock("r", TTL_MS)
     theirs("wrong", servers)
     assert held(servers).count(mine.key) >= 2
 
@@ -127,7 +127,7 @@ def test_redlock_py_cannot_unlock_with_wrong_value(masters, theirs):
 PRELUDE = """
 import asyncio, os, sys, time, redis
 from redlock import {manager} as Redlock
-HOUR, urls = 3_600_000, sys.argv[1:]
+HOUR_MS, urls = 3_600_000, sys.argv[1:]
 admin = redis.Redis.from_url(urls[0])
 async def main():
 {body}
@@ -151,7 +151,7 @@ def run(request):
 
 @pytest.mark.timing
 def test_retries_outlast_holder(run, masters):
-    run(masters(1), "admin.set('r', 'another', px=2300)", "assert await Redlock(urls, 25, 0.1).lock('r', HOUR)")
+    run(masters(1), "admin.set('r', 'another', px=2300)", "assert await Redlock(urls, 25, 0.1).lock('r', HOUR_MS)")
 
 
 @pytest.mark.timing
@@ -160,7 +160,7 @@ def test_loop_around_lock_does_not_spin(run, masters):
         masters(1),
         "admin.set('r', 'another', px=1200)",
         "failures = 0",
-        "while not await Redlock(urls, 1).lock('r', HOUR): failures += 1",
+        "while not await Redlock(urls, 1).lock('r', HOUR_MS): failures += 1",
         "assert failures <= 7, failures",
     )
 
@@ -180,7 +180,7 @@ def test_lock_waits_for_stalled_servers(run, masters, count, dlm, stall):
         f"dlm = {dlm}",
         "for name in 'cold', 'warm':",
         f"    for url in urls: redis.Redis.from_url(url).client_pause({stall})",
-        "    assert await dlm.lock(name, HOUR), name",
+        "    assert await dlm.lock(name, HOUR_MS), name",
     )
 
 
@@ -190,7 +190,7 @@ def test_unlock_waits_for_the_only_server(run, masters):
     run(
         servers,
         "dlm = Redlock(urls)",
-        "lock = await dlm.lock('r', HOUR)",
+        "lock = await dlm.lock('r', HOUR_MS)",
         "admin.client_pause(2000, all=False)",
         "await dlm.unlock(lock)",
         "os._exit(0)",
@@ -203,7 +203,7 @@ def test_unlock_waits_for_the_only_server(run, masters):
 def test_short_script_locks_high_latency_master(run, servers, make_proxy, delay, end):
     proxy = make_proxy(servers[2])
     proxy.delay = delay
-    run([*servers[:2], proxy], "assert await Redlock(urls).lock('r', HOUR)", end)
+    run([*servers[:2], proxy], "assert await Redlock(urls).lock('r', HOUR_MS)", end)
     wait_until(lambda: all(held(servers)), what="the lock on all masters")
 
 
@@ -219,7 +219,7 @@ def test_short_timeouts_limit_each_step_of_connecting(run, masters, make_proxy, 
     proxy = make_proxy(make_tls_proxy(masters(1)[0], authority.server))
     proxy.delay = 0.04
     url = f"rediss://localhost:{proxy.port}/1?ssl_ca_certs={authority.ca}&{timeouts}"
-    run([proxy], f"assert await Redlock([{url!r}], 1).lock('r', HOUR)")
+    run([proxy], f"assert await Redlock([{url!r}], 1).lock('r', HOUR_MS)")
 
 
 @pytest.mark.timing
@@ -236,7 +236,7 @@ def test_short_timeouts_skip_unresponsive_sentinel(run, masters, kind, scripted)
             "options = {**timeouts, 'retry': retry.Retry(backoff.NoBackoff(), 0)}",
             f"addresses = {[(each.host, each.port) for each in (unresponsive, sentinel, sentinel)]}",
             f"client = sentinel.Sentinel(addresses, sentinel_kwargs=options, **timeouts).master_for({SERVICE!r})",
-            "assert await Redlock([client], 1).lock('r', HOUR)",
+            "assert await Redlock([client], 1).lock('r', HOUR_MS)",
         )
     finally:
         sentinel.stop()
@@ -251,7 +251,7 @@ def test_short_timeouts_abandon_lost_handshake(run, scripted, options):
     run(
         [server],
         f"dlm = Redlock([urls[0] + '?{options}'], 1, 0.01)",
-        "assert any([await dlm.lock(name, HOUR) for name in 'abc'])",
+        "assert any([await dlm.lock(name, HOUR_MS) for name in 'abc'])",
     )
 
 
@@ -549,7 +549,7 @@ def test_contended_lock_only_makes_its_attempts(run, masters):
     (server,) = masters(1)
     occupy([server], "busy", ttl=300_000)
     with server.client().monitor() as monitor:
-        run([server], "for _ in range(2): assert not await Redlock(urls, 4, 0.02).lock('busy', HOUR)")
+        run([server], "for _ in range(2): assert not await Redlock(urls, 4, 0.02).lock('busy', HOUR_MS)")
         server.admin.echo("end")
         # redis-py 5.0 misparses a script that contains "] ", so read the raw lines.
         commands = []

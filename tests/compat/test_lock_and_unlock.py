@@ -26,7 +26,7 @@ import redis
 
 from redlock import Lock, MultipleRedlockException, Redlock
 from support.clients import CustomClient
-from support.locks import HANG_TIMEOUT, TTL, held, is_native, manager, nothing_left
+from support.locks import HANG_TIMEOUT, TTL_MS, held, is_native, manager, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
 
@@ -58,11 +58,11 @@ def manage(request):
 def test_lock_returns_a_lock_or_false(masters, manage):
     servers = masters(3)
     dlm = manage(servers)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert type(lock) is Lock
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     dlm.unlock(lock)
-    assert dlm.lock(resource="r", ttl=TTL)
+    assert dlm.lock(resource="r", ttl=TTL_MS)
 
 
 def test_outage_returns_false_and_warns(masters, manage, caplog, timed):
@@ -71,7 +71,7 @@ def test_outage_returns_false_and_warns(masters, manage, caplog, timed):
     for server in servers[:2]:
         server.kill()
     with caplog.at_level(logging.WARNING, "redlock"):
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
     messages = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
     for server in servers[:2]:
         assert any(str(server.port) in text and "it cannot grant locks" in text for text in messages)
@@ -86,10 +86,10 @@ def test_outage_and_recovery_are_logged_once(masters, manage, caplog):
     with caplog.at_level(logging.INFO, "redlock"):
         server.kill()
         for _ in range(3):
-            assert dlm.lock("r", TTL) is False
+            assert dlm.lock("r", TTL_MS) is False
         server.restart()
-        wait_until(lambda: dlm.lock("r", TTL))
-        dlm.lock("r", TTL)
+        wait_until(lambda: dlm.lock("r", TTL_MS))
+        dlm.lock("r", TTL_MS)
     messages = [record.getMessage() for record in caplog.records]
     assert len([text for text in messages if "it cannot grant locks" in text]) == 1
     assert len([text for text in messages if "recovered" in text]) == 1
@@ -99,17 +99,17 @@ def test_stored_key_value_and_ttl(masters, manage):
     servers = masters(3)
     dlm = manage(servers)
     dlm.unlock(Lock(0, "r", b"unknown"))  # connects to all; a lock may skip masters that are not connected
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     wait_until(lambda: held(servers) == [lock.key] * 3)
     assert [server.keys() for server in servers] == [{b"r"}] * 3
-    assert all(0 < server.admin.pttl("r") <= TTL for server in servers)
+    assert all(0 < server.admin.pttl("r") <= TTL_MS for server in servers)
 
 
 def test_lock_fields(masters, manage):
     resource = Name("resource")
-    lock = manage(masters(1)).lock(resource, TTL)
+    lock = manage(masters(1)).lock(resource, TTL_MS)
     assert type(lock.validity) is int
-    assert 0 < lock.validity <= TTL - int(TTL * 0.01) - 2
+    assert 0 < lock.validity <= TTL_MS - int(TTL_MS * 0.01) - 2
     assert lock.resource is resource
     assert type(lock.key) is bytes
     assert len(lock.key) == 22
@@ -144,11 +144,11 @@ class Name(str):
 def test_resource_is_encoded_as_in_redis_py(masters, manage, resource):
     (server,) = masters(1)
     dlm = manage([server])
-    lock = dlm.lock(resource, TTL)
+    lock = dlm.lock(resource, TTL_MS)
     assert lock.resource is resource
     assert server.keys() == {server.admin.get_encoder().encode(resource)}
     assert server.get(resource) == lock.key
-    assert dlm.lock(resource, TTL) is False
+    assert dlm.lock(resource, TTL_MS) is False
     dlm.unlock(lock)
     assert server.keys() == set()
 
@@ -196,17 +196,17 @@ def test_ttl_without_validity_returns_false(scripted, ttl):
 def test_invalid_resource_raises_unlike_redlock_py(scripted, resource):
     server = scripted()
     with pytest.raises(TypeError, match="resource must be str, bytes, memoryview, int or float, not"):
-        Redlock([server.url]).lock(resource, TTL)
+        Redlock([server.url]).lock(resource, TTL_MS)
     for client in (redis.Redis(port=server.port, encoding="latin-1"), CustomClient(port=server.port)):
         with pytest.raises(TypeError, match="resource must be"):
-            Redlock([client]).lock(resource, TTL)
+            Redlock([client]).lock(resource, TTL_MS)
     assert server.commands == []
 
 
 def test_lone_surrogate_raises_value_error(scripted):
     server = scripted()
     with pytest.raises(ValueError, match="resource must be encodable as UTF-8"):
-        Redlock([server.url]).lock("\ud800", TTL)
+        Redlock([server.url]).lock("\ud800", TTL_MS)
     with pytest.raises(ValueError, match="key must be encodable as UTF-8"):
         Redlock([server.url]).unlock(Lock(0, "r", "\ud800"))
     assert server.commands == []
@@ -217,11 +217,11 @@ def test_lone_surrogate_raises_value_error(scripted):
 def test_resource_size_limit(masters):
     (server,) = masters(1)
     dlm = Redlock([server.url])
-    lock = dlm.lock("r" * 2**20, TTL)
+    lock = dlm.lock("r" * 2**20, TTL_MS)
     dlm.unlock(lock)
     assert lock
     with pytest.raises(ValueError, match="resource must be at most 67108864 bytes long, not 68157440"):
-        dlm.lock("r" * (65 * 2**20), TTL)
+        dlm.lock("r" * (65 * 2**20), TTL_MS)
     assert server.keys() == set()
 
 
@@ -260,7 +260,7 @@ def test_lock_pydantic_round_trip(masters, manage):
     class Job(pydantic.BaseModel):
         lock: Lock
 
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     job = Job(lock=lock)
     assert job.lock == lock
     again = Job.model_validate_json(job.model_dump_json())
@@ -272,7 +272,7 @@ def test_lock_pydantic_round_trip(masters, manage):
 def test_lock_json_round_trip(masters, manage):
     (server,) = masters(1)
     dlm = manage([server])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     text = json.dumps({**lock._asdict(), "key": lock.key.decode()})
     dlm.unlock(Lock(**json.loads(text)))
     assert server.keys() == set()
@@ -284,11 +284,11 @@ def test_lock_json_round_trip(masters, manage):
 def test_unlock_always_returns_none(masters, manage):
     servers = masters(3)
     dlm = manage(servers)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert dlm.unlock(lock=lock) is None
     nothing_left(servers)
     assert dlm.unlock(lock) is None  # the second release
-    other = dlm.lock("r", TTL)
+    other = dlm.lock("r", TTL_MS)
     assert dlm.unlock(lock) is None  # another client holds it now
     assert dlm.unlock(Lock(0, "r", b"wrong")) is None
     assert held(servers).count(other.key) >= 2
@@ -298,7 +298,7 @@ def test_unlock_always_returns_none(masters, manage):
 def test_unlock_accepts_duck_typed_lock(masters, manage, as_text):
     (server,) = masters(1)
     dlm = manage([server])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     dlm.unlock(SimpleNamespace(resource="r", key=lock.key.decode() if as_text else lock.key))
     assert server.keys() == set()
 
@@ -322,7 +322,7 @@ def test_unlock_with_invalid_field_logs_error(manage, masters, caplog, lock, nam
 def test_unlock_logs_errors_and_does_not_raise(masters, manage, caplog):
     servers = masters(3)
     dlm = manage(servers)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     wait_until(lambda: held(servers) == [lock.key] * 3)  # a release skips masters that were never sent the lock
     for server in servers:
         server.kill()
@@ -355,13 +355,13 @@ def test_release_failure_is_logged_once_per_outage(masters, manage, caplog):
     servers = masters(3)
     dlm = manage(servers)
     for outage in (1, 2):
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         wait_until(lambda lock=lock: held(servers) == [lock.key] * 3)  # a master without the lock logs no error
         servers[0].kill()
         with caplog.at_level(logging.ERROR, "redlock"):
             dlm.unlock(lock)
             for _ in range(2):
-                dlm.unlock(dlm.lock("r", TTL))
+                dlm.unlock(dlm.lock("r", TTL_MS))
         errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
         assert len(errors) == outage
         assert errors[-1].startswith(f"Error unlocking resource r in server 127.0.0.1:{servers[0].port}/0: ")
@@ -374,14 +374,14 @@ def test_release_ignores_master_that_never_had_lock(masters, caplog):
     servers[0].kill()
     dlm = manager(servers)
     for _ in range(2):
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         assert lock
         dlm.unlock(lock)
     assert [record for record in caplog.records if record.levelno == logging.ERROR] == []
 
 
 def _released_everywhere(dlm):
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     return not dlm.stats().servers[0].failure and not dlm._redlock_state.failing
 
 
@@ -429,7 +429,7 @@ def test_lock_tolerates_minority_failure(masters, manage, caplog):
     servers[0].kill()
     dlm = manage(servers)
     with caplog.at_level(logging.WARNING, "redlock"):
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
     assert lock
     assert any(f":{servers[0].port}" in record.getMessage() for record in caplog.records)
     dlm.unlock(lock)
@@ -439,15 +439,15 @@ def test_lock_tolerates_minority_failure(masters, manage, caplog):
 def test_wall_clock_jump_does_not_extend_validity(masters, manage, monkeypatch):
     clock = iter(range(1_700_000_000, 0, -3600))
     monkeypatch.setattr(time, "time", lambda: float(next(clock)))
-    lock = manage(masters(3)).lock("r", TTL)
-    assert lock.validity <= TTL - int(TTL * 0.01) - 2
+    lock = manage(masters(3)).lock("r", TTL_MS)
+    assert lock.validity <= TTL_MS - int(TTL_MS * 0.01) - 2
 
 
 def test_custom_client_retry_delay_uses_time_sleep(monkeypatch):
     held_by_another = SimpleNamespace(set=lambda *_, **__: None, eval=lambda *_: 0)
     delays = []
     monkeypatch.setattr(time, "sleep", delays.append)
-    assert Redlock([held_by_another], 20, 10).lock("r", TTL) is False
+    assert Redlock([held_by_another], 20, 10).lock("r", TTL_MS) is False
     assert delays == pytest.approx([10] * 20, abs=2)
 
 
@@ -455,7 +455,7 @@ def test_custom_client_retry_delay_uses_time_sleep(monkeypatch):
 def test_full_retry_delay_follows_each_attempt(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     start = time.monotonic()
-    assert Redlock([server.url], 4, 0.2).lock("r", TTL) is False
+    assert Redlock([server.url], 4, 0.2).lock("r", TTL_MS) is False
     assert time.monotonic() - start >= 0.8
     at = [command.at for command in server.named("SET")]
     assert [after - before >= 0.2 for before, after in itertools.pairwise(at)] == [True] * 3
@@ -466,7 +466,7 @@ def test_lock_values_ignore_random_seed(masters, manage):
     keys = set()
     for _ in range(3):
         random.seed(42)
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         dlm.unlock(lock)
         keys.add(lock.key)
         random.seed(42)
@@ -495,13 +495,13 @@ def test_release_falls_back_from_evalsha_to_eval(masters, kind, timed):
         return [stats.get(f"cmdstat_{command}", {"calls": 0})["calls"] for command in commands]
 
     start = calls()
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     before = calls()
     for _ in range(3):
-        dlm.unlock(dlm.lock("r", TTL))
+        dlm.unlock(dlm.lock("r", TTL_MS))
     cached = calls()
     server.admin.script_flush()
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     if timed:  # the driver resends a slow release on its own connection
         assert before == [start[0] + 2, start[1] + 1]  # connecting probes both; the first release sends the script
         assert cached == [before[0], before[1] + 3]

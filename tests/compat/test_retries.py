@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from support.locks import TTL, occupy, warm
+from support.locks import TTL_MS, occupy, warm
 from support.servers import wait_until
 
 pytestmark = [pytest.mark.one_python, pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)]
@@ -28,7 +28,7 @@ def working(managers, hold, gap):
 
     def work(dlm):
         while not done.wait(gap):
-            if lock := dlm.lock("r", TTL):
+            if lock := dlm.lock("r", TTL_MS):
                 locks.append(lock)
                 time.sleep(hold)
                 dlm.unlock(lock)
@@ -55,7 +55,7 @@ def test_callers_with_more_retries_do_not_starve_others(interface, masters):
     with working(processes(interface, server, 100, 0.02), hold=0.02, gap=0.01):
         for _ in range(50):
             time.sleep(0.01)
-            if lock := dlm.lock("r", TTL):
+            if lock := dlm.lock("r", TTL_MS):
                 successes += 1
                 dlm.unlock(lock)
     assert successes >= 5
@@ -77,7 +77,7 @@ def test_repeated_locks_need_only_basic_permissions(interface, spawn):
     dlm = interface.redlock([server.url.replace("//", "//app:pw@")])
     for _ in range(2):
         for number in range(20):
-            dlm.unlock(dlm.lock(f"app:{number}", TTL))
+            dlm.unlock(dlm.lock(f"app:{number}", TTL_MS))
         time.sleep(0.15)  # a mutex would now probe for a queue
     assert server.admin.acl_log() == []
 
@@ -98,7 +98,7 @@ def test_split_vote_does_not_repeat(interface, masters, make_proxy):
     winners = 0
     with ThreadPoolExecutor(2) as pool:
         for name in range(6):
-            calls = [pool.submit(dlm.lock, name, TTL) for dlm in managers]
+            calls = [pool.submit(dlm.lock, name, TTL_MS) for dlm in managers]
             winners += sum(bool(call.result()) for call in calls)
     assert winners >= 5
 
@@ -107,7 +107,7 @@ def test_jitter_adds_little_time(interface, servers, timed):
     occupy(servers[:2])
     dlm = interface.manager(servers, 10, 0.1)
     start = time.monotonic()
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     elapsed = time.monotonic() - start
     assert elapsed >= 1
     if timed:
@@ -123,7 +123,7 @@ def test_callers_that_fail_together_retry_apart(interface, masters):
 
     def call(_):
         barrier.wait()
-        if lock := dlm.lock("r", TTL):
+        if lock := dlm.lock("r", TTL_MS):
             time.sleep(0.004)
             dlm.unlock(lock)
         return bool(lock)
@@ -137,7 +137,7 @@ def test_retrying_call_counts_as_waiting(interface, masters):
     occupy([server])
     dlm = interface.manager([server], 10_000)
     with ThreadPoolExecutor() as pool:
-        call = pool.submit(dlm.lock, "r", TTL)
+        call = pool.submit(dlm.lock, "r", TTL_MS)
         wait_until(lambda: dlm.stats().waiting == 1)
         server.admin.delete("r")
     assert call.result()
@@ -152,7 +152,7 @@ def test_enough_attempts_outlast_restart(interface, masters):
     warm(dlm, [server])
     server.kill()
     with ThreadPoolExecutor() as pool:
-        call = pool.submit(dlm.lock, "r", TTL)
+        call = pool.submit(dlm.lock, "r", TTL_MS)
         time.sleep(2)
         server.start()
     assert call.result().key == server.get("r")
@@ -164,14 +164,14 @@ def test_each_outage_logs_one_error(interface, masters, caplog, attempts):
     dlm = interface.manager([server], attempts)
     for outages in 1, 2:
         server.kill()
-        assert dlm.lock("r", TTL) is False
-        assert interface.manager([server], attempts).lock("other", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
+        assert interface.manager([server], attempts).lock("other", TTL_MS) is False
         errors = messages(caplog, logging.ERROR)
         assert len(errors) == outages
         assert "gave up on lock 'r'" in errors[-1]
         assert str(server.port) in errors[-1]
         server.start()
-        wait_until(lambda: dlm.lock("r", TTL))
+        wait_until(lambda: dlm.lock("r", TTL_MS))
 
 
 def test_hung_server_logs_error(interface, masters, caplog):
@@ -186,7 +186,7 @@ def test_contention_logs_no_error_despite_failing_minority(interface, servers, c
     occupy(servers)
     servers[0].kill()
     dlm = interface.redlock([f"{server.url}?socket_timeout=5" for server in servers], 3, 0.02)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert messages(caplog, logging.ERROR) == []
 
 
@@ -203,7 +203,7 @@ def test_ttl_meant_as_seconds_pauses_and_warns_once(interface, masters, caplog):
 def test_ttl_below_two_round_trips_warns_once(interface, masters, make_proxy, caplog):
     proxy = make_proxy(masters(1)[0])
     dlm = interface.redlock([f"{proxy.url}?socket_timeout=10"], 3, 0.02)
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     proxy.delay = 0.06
     assert [dlm.lock("r", 60), dlm.lock("s", 60)] == [False, False]
     assert caplog.text.count("half the TTL of 60 ms") == 1

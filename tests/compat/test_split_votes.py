@@ -12,7 +12,7 @@ import pytest
 
 from redlock import Redlock
 from support.command import run_cli, urls
-from support.locks import HANG_TIMEOUT, TTL, held, occupy, with_long_timeout
+from support.locks import HANG_TIMEOUT, TTL_MS, held, occupy, with_long_timeout
 from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
@@ -63,7 +63,7 @@ def test_single_attempt_has_one_winner(interface, masters, count_winners, runnin
         server.kill()
 
     def lock(route):
-        return interface.manager(route, 1).lock("r", TTL)
+        return interface.manager(route, 1).lock("r", TTL_MS)
 
     assert count_winners(lock, servers[:running], servers[running:]) == 1
 
@@ -72,7 +72,7 @@ def test_single_attempt_has_one_winner(interface, masters, count_winners, runnin
 def test_single_attempt_has_one_winner_if_server_is_out_of_memory(interface, servers, count_winners):
     *running, full = servers  # the last of three servers settles the splits of "r"
     full.admin.config_set("maxmemory", 1)
-    assert count_winners(lambda route: interface.manager(route, 1).lock("r", TTL), running, [full]) == 1
+    assert count_winners(lambda route: interface.manager(route, 1).lock("r", TTL_MS), running, [full]) == 1
 
 
 @in_threads_and_asyncio
@@ -80,14 +80,14 @@ def test_custom_lock_values_have_one_winner(interface, servers, count_winners):
     def lock(route):
         dlm = interface.manager(route, 1)
         dlm.get_unique_id = lambda: os.urandom(8).hex()
-        return dlm.lock("r", TTL)
+        return dlm.lock("r", TTL_MS)
 
     assert count_winners(lock, servers) == 1
 
 
 @pytest.mark.parametrize("interface", ["asyncio"], indirect=True)
 def test_custom_asyncio_clients_have_one_winner(interface, servers, count_winners):
-    assert count_winners(lambda route: interface.manager(route, 1, delegates=True).lock("r", TTL), servers) == 1
+    assert count_winners(lambda route: interface.manager(route, 1, delegates=True).lock("r", TTL_MS), servers) == 1
 
 
 def test_cli_has_one_winner(servers, count_winners):
@@ -103,7 +103,7 @@ def test_held_lock_costs_one_round_per_attempt(interface, servers, make_proxy):
     proxies = [make_proxy(server) for server in servers]
     dlm = interface.manager(map(with_long_timeout, proxies), 3)
     occupy(servers)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert max(proxy.sets for proxy in proxies) <= 3
 
 
@@ -115,12 +115,12 @@ def test_hooks_count_attempts_instead_of_rounds(interface, masters):
     calls = []
     dlm = interface.manager(map(with_long_timeout, servers), 3)
     dlm.hooks = [lambda call: contextlib.nullcontext(calls.append(call))]
-    assert [dlm.lock("a", TTL), dlm.lock("c", TTL)] == [False, False]
+    assert [dlm.lock("a", TTL_MS), dlm.lock("c", TTL_MS)] == [False, False]
     assert [call.attempts for call in calls] == [3, 3]
 
 
 def test_mocks_see_one_round_per_attempt():
     clients = [mock.Mock(**{"set.return_value": vote}) for vote in (True, None, None)]
-    assert Redlock(clients, 2, 0.01).lock("r", TTL) is False
+    assert Redlock(clients, 2, 0.01).lock("r", TTL_MS) is False
     for client in clients:
         assert [name for name, _, _ in client.method_calls] == ["set", "eval"] * 2

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL, take
+from support.locks import HANG_TIMEOUT, TTL_MS, take
 from support.loops import run
 from support.restarts import (
     ASSUMED_RESTART,
@@ -35,7 +35,7 @@ def server(spawn):
 
 def restart_after_failed_attempt(server, dlm, name="other"):
     server.kill()
-    assert dlm.lock(name, TTL) is False
+    assert dlm.lock(name, TTL_MS) is False
     server.start()
 
 
@@ -77,7 +77,7 @@ def test_outage_counts_behind_proxy_that_hides_identity(scripted, make_proxy, ca
     lock_once(dlm)
     network.refuse()
     network.reset()
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     network.accept()
     assert lock_once(dlm) >= GRACE_PERIOD
     assert [ASSUMED_RESTART in message for message in caplog.messages if "new leases wait" in message] == [True]
@@ -90,7 +90,7 @@ def test_lease_survives_outage_without_restart(server, make_proxy):
     with dlm.mutex("r", ttl=LONG_TTL) as lease:
         network.refuse()
         network.reset()
-        assert dlm.lock("other", TTL) is False
+        assert dlm.lock("other", TTL_MS) is False
         network.accept()
         lock_once(dlm, "new")
         assert lease.owned()
@@ -147,7 +147,7 @@ def test_rejected_connections_are_no_outage(server, caplog, fault, repair, is_co
     def lock_in_parallel():
         server.admin.client_pause(200)  # so that each call needs its own connection
         with ThreadPoolExecutor() as threads:
-            return list(threads.map(lambda _: bool(dlm.lock(f"r{_}{time.monotonic()}", TTL)), range(3)))
+            return list(threads.map(lambda _: bool(dlm.lock(f"r{_}{time.monotonic()}", TTL_MS)), range(3)))
 
     lock_once(dlm)
     server.admin.execute_command(fault)
@@ -190,7 +190,7 @@ def test_recovered_shard_gets_key_and_grace_period(make_cluster, caplog):
         dlm.mutex(held, ttl=LONG_TTL) as lease,
     ):
         failing.kill()
-        assert dlm.lock(wanted, TTL) is False
+        assert dlm.lock(wanted, TTL_MS) is False
         lock_once(dlm, cluster.key_at(healthy, "new"))
         assert grace_periods(caplog) == 0
 
@@ -261,7 +261,7 @@ def test_outage_of_one_shard_does_not_restore_key_on_another(make_cluster):
     with pytest.raises(LockLost) as caught, dlm.mutex(name, ttl=LONG_TTL) as lease:
         healthy.admin.delete(name)
         failing.kill()
-        assert dlm.lock(unserved, TTL) is False
+        assert dlm.lock(unserved, TTL_MS) is False
         time.sleep(0.3)
         assert not lease.owned()
         assert_not_restored(lease, healthy.get)

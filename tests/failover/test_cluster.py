@@ -17,7 +17,7 @@ import valkey.asyncio
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
 from support.locks import (
     HANG_TIMEOUT,
-    TTL,
+    TTL_MS,
     TTL_SECONDS,
     held,
     is_native,
@@ -51,11 +51,11 @@ def test_lock_is_stored_on_slot_owner(cluster):
     dlm, other = manager([cluster]), manager(cluster.nodes[2:])
     for node in cluster.nodes:
         key = cluster.key_at(node)
-        lock = dlm.lock(key, TTL)
+        lock = dlm.lock(key, TTL_MS)
         assert node.get(key) == lock.key
-        assert other.lock(key, TTL) is False
+        assert other.lock(key, TTL_MS) is False
         dlm.unlock(lock)
-        taken = other.lock(key, TTL)
+        taken = other.lock(key, TTL_MS)
         assert node.get(key) == taken.key
         other.unlock(taken)
     nothing_left(cluster.nodes)
@@ -88,7 +88,7 @@ def test_slot_owner_is_cached(cluster):
     seed, node = cluster.nodes[:2]
     key, dlm, before = cluster.key_at(node), manager([cluster]), moved(seed)
     for name in (key, key, f"{{{key}}}.a", f"{{{key}}}.b"):
-        lock = dlm.lock(name, TTL)
+        lock = dlm.lock(name, TTL_MS)
         assert node.get(name) == lock.key
         dlm.unlock(lock)
     assert moved(seed) == before + 1
@@ -99,7 +99,7 @@ def test_one_connection_per_node(cluster):
     dlm = manager([cluster])
     others = [{client["id"] for client in node.connections()} for node in cluster.nodes]
     for number in range(30):
-        dlm.unlock(dlm.lock(f"r{number}", TTL))
+        dlm.unlock(dlm.lock(f"r{number}", TTL_MS))
     now = [{client["id"] for client in node.connections()} for node in cluster.nodes]
     assert [len(ours - before) for ours, before in zip(now, others, strict=True)] == [1, 1, 1]
     nothing_left(cluster.nodes)
@@ -112,7 +112,7 @@ def test_listing_several_nodes_of_one_cluster_is_an_error(interface, cluster, ca
     with pytest.raises(QuorumUnavailable, match="a cluster counts as one server, so list only one node"):
         dlm.mutex("r").acquire(timeout=HANG_TIMEOUT)
     assert time.monotonic() - start < HANG_TIMEOUT  # the call did not wait for its timeout
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert "in the same cluster as" in caplog.text
     nothing_left(cluster.nodes)
 
@@ -225,25 +225,25 @@ def test_restart_guard_rejects_cluster(cluster, caplog):
 
 def test_reconnects_after_nodes_close_idle_connections(cluster):
     dlm, key = manager([cluster], retry_count=1), cluster.key_at(cluster.nodes[1])
-    assert dlm.lock(key, TTL)
+    assert dlm.lock(key, TTL_MS)
     for node in cluster.nodes:
         node.admin.client_kill_filter(_type="normal", skipme=True)
     cluster.owner(key).admin.delete(key)
-    assert dlm.lock(key, TTL)
+    assert dlm.lock(key, TTL_MS)
 
 
 def test_lock_follows_migrated_slot(cluster):
     """The lock moves with its slot. Its holder can release it there, and other clients stay locked out."""
     first, second, third = cluster.nodes
     dlm, key = manager([cluster]), cluster.key_at(second)
-    lock = dlm.lock(key, TTL)
+    lock = dlm.lock(key, TTL_MS)
     for target in (third, first, second):
         cluster.migrate(key, target)
         assert target.get(key) == lock.key
-        assert manager([cluster], retry_count=1).lock(key, TTL) is False
+        assert manager([cluster], retry_count=1).lock(key, TTL_MS) is False
         dlm.unlock(lock)
         assert target.get(key) is None
-        lock = dlm.lock(key, TTL)
+        lock = dlm.lock(key, TTL_MS)
         assert target.get(key) == lock.key
 
 
@@ -264,7 +264,7 @@ def test_locks_work_on_both_sides_of_migrating_slot(interface, cluster, timed):
         else:
             for lease in leases:
                 lease.extend()
-        assert [other.lock(name, TTL) for name in names] == [False] * 3
+        assert [other.lock(name, TTL_MS) for name in names] == [False] * 3
         assert target.keys() == {name.encode() for name in names[1:]}
         with ThreadPoolExecutor() as pool:
             waiter = pool.submit(lambda: take(manager([cluster]), names[1], timeout=10).release())
@@ -327,7 +327,7 @@ def test_late_redirect_is_followed(cluster):
     seed, owner, _ = cluster.nodes
     dlm, key = manager([seed], retry_count=1), cluster.key_at(owner)
     seed.admin.client_pause(700)
-    assert dlm.lock(key, TTL)
+    assert dlm.lock(key, TTL_MS)
 
 
 @pytest.mark.timing
@@ -401,9 +401,9 @@ def test_clusterdown_costs_one_vote(kind, masters, caplog):
         key = cluster.key_at(cluster.nodes[0])
         cluster.nodes[1].kill()
         wait_until(lambda: cluster.nodes[0].admin.cluster("INFO")["cluster_state"] == "fail")
-        assert alone.lock(key, TTL) is False
+        assert alone.lock(key, TTL_MS) is False
         assert "CLUSTERDOWN" in caplog.text
-        assert combined.lock(key, TTL)
+        assert combined.lock(key, TTL_MS)
     finally:
         cluster.stop()
 
@@ -417,7 +417,7 @@ def test_frozen_node_does_not_delay_other_shards_after_failover(kind, round_trip
 
     async def main():
         adlm = AsyncRedlock([f"{healthy.url}?socket_timeout=60"], 1)
-        await adlm.unlock(await adlm.lock(stuck, TTL))
+        await adlm.unlock(await adlm.lock(stuck, TTL_MS))
         await asyncio.to_thread(wait_until, lambda: replica.info("master_link_status") == "up")
         frozen.freeze()
         pending = asyncio.create_task(adlm.lock(stuck, 600_000))
@@ -426,7 +426,7 @@ def test_frozen_node_does_not_delay_other_shards_after_failover(kind, round_trip
                 async with adlm.mutex(f"{{{name}}}.{time.monotonic()}", timeout=0.1):
                     await asyncio.sleep(0.01)
         for _ in range(10):
-            await adlm.unlock(await adlm.lock(name, TTL))
+            await adlm.unlock(await adlm.lock(name, TTL_MS))
             assert healthy.get(name) is None
             await asyncio.sleep(0.6)  # the map is refreshed
         assert not pending.done()
@@ -445,15 +445,15 @@ def test_promoted_replica_is_discovered_through_seed(kind, round_trips):
         dead, seed, _, replica = cluster.nodes
         key, dlm = cluster.key_at(dead), Redlock([seed.url], **PATIENT)
         through_replica = manager([replica], retry_count=1)
-        lock = dlm.lock(key, TTL)
-        assert through_replica.lock(key, TTL) is False
-        assert through_replica.lock(cluster.key_at(seed), TTL)  # a replica knows the owner of a key, too
+        lock = dlm.lock(key, TTL_MS)
+        assert through_replica.lock(key, TTL_MS) is False
+        assert through_replica.lock(cluster.key_at(seed), TTL_MS)  # a replica knows the owner of a key, too
         wait_until(lambda: replica.admin.dbsize() == 1)
         dead.kill()
-        assert dlm.lock(f"{{{key}}}.after", TTL)
+        assert dlm.lock(f"{{{key}}}.after", TTL_MS)
         dlm.unlock(lock)
         assert replica.keys() == {f"{{{key}}}.after".encode()}
-        assert through_replica.lock(key, TTL)
+        assert through_replica.lock(key, TTL_MS)
     finally:
         cluster.stop()
 
@@ -477,11 +477,11 @@ def test_former_seed_does_not_grant_locks_while_cluster_is_down(kind, masters, m
         first, owner, failing = cluster.nodes
         seed, key = make_proxy(first), cluster.key_at(owner)
         dlm = manager([with_long_timeout(seed)])
-        assert dlm.lock(key, 10 * TTL)
+        assert dlm.lock(key, 10 * TTL_MS)
         seed.repoint(standalone)
         failing.kill()
         wait_until(lambda: all(node.admin.cluster("INFO")["cluster_state"] == "fail" for node in (first, owner)), 30)
-        assert dlm.lock(key, TTL) is False
+        assert dlm.lock(key, TTL_MS) is False
         assert len(seed.links) > 1
         assert standalone.keys() == set()
     finally:
@@ -492,11 +492,11 @@ def test_unrelated_server_at_ip_address_of_seed_is_skipped(cluster, make_proxy, 
     """The client was never redirected, so it still sends everything to the seed."""
     seed, key = make_proxy(cluster.nodes[0]), cluster.key_at(cluster.nodes[0])
     dlm = manager([with_long_timeout(seed)])
-    lock = dlm.lock(key, TTL)
+    lock = dlm.lock(key, TTL_MS)
     seed.repoint(unrelated)
-    assert dlm.lock(key, TTL) is False
+    assert dlm.lock(key, TTL_MS) is False
     dlm.unlock(lock)
-    assert dlm.lock(key, TTL).key == cluster.get(key)
+    assert dlm.lock(key, TTL_MS).key == cluster.get(key)
     assert unrelated.links
     assert unrelated.sets == 0
 
@@ -508,7 +508,7 @@ def test_cluster_node_without_hello_is_accepted(spawn):
     owner.admin.execute_command("CLUSTER", "ADDSLOTS", *range(SLOTS))
     seed.admin.execute_command("CLUSTER", "MEET", owner.host, owner.local_port)
     wait_until(lambda: all(node.admin.cluster("INFO")["cluster_state"] == "ok" for node in (seed, owner)), 30)
-    lock = manager([seed]).lock("r", TTL)
+    lock = manager([seed]).lock("r", TTL_MS)
     assert lock
     assert owner.get("r") == lock.key
 
@@ -517,17 +517,17 @@ def test_dns_name_can_be_repointed_to_standalone_server(cluster, masters, make_p
     (standalone,) = masters(1)
     seed, key = make_proxy(cluster.nodes[0]), cluster.key_at(cluster.nodes[0])
     dlm = Redlock([f"redis://localhost:{seed.port}?socket_timeout=5"])
-    dlm.unlock(dlm.lock(key, TTL))
+    dlm.unlock(dlm.lock(key, TTL_MS))
     seed.repoint(standalone)
-    assert dlm.lock(key, TTL).key == standalone.get(key)
+    assert dlm.lock(key, TTL_MS).key == standalone.get(key)
 
 
 def test_standalone_server_listed_beside_cluster_can_reconnect(cluster, masters):
     (standalone,) = masters(1)
     dlm = manager([cluster, standalone])
-    assert dlm.lock("earlier", TTL)
+    assert dlm.lock("earlier", TTL_MS)
     standalone.restart()
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert [cluster.get("r"), standalone.get("r")] == [lock.key] * 2
 
 
@@ -541,18 +541,18 @@ def test_unrelated_server_at_announced_address_is_rejected(interface, spawn, mak
     wait_until(lambda: node.admin.cluster("INFO")["cluster_state"] == "ok", 30)
     mapped = make_proxy(node)
     dlm = interface.manager([with_long_timeout(mapped)])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
 
     mapped.refuse()
     mapped.reset()
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert unrelated.links
     assert unrelated.sets == 0
 
     mapped.accept()
     dlm.unlock(lock)
     nothing_left([node])
-    assert dlm.lock("r", TTL).key == node.get("r")
+    assert dlm.lock("r", TTL_MS).key == node.get("r")
 
 
 @pytest.mark.slow
@@ -594,14 +594,14 @@ def moved_to(host, port):
 def test_redirect_without_host_uses_same_host(scripted):
     target = scripted()
     seed = redirecting(scripted, moved_to("", target.port))
-    lock = manager([seed], retry_count=1).lock("r", TTL)
+    lock = manager([seed], retry_count=1).lock("r", TTL_MS)
     assert target.keys == {b"r": lock.key}
 
 
 def test_redirect_is_followed_over_tls(scripted, add_tls_proxy, authority):
     target = scripted()
     seed = add_tls_proxy(redirecting(scripted, moved_to("127.0.0.1", add_tls_proxy(target).port)))
-    lock = Redlock([f"{seed.url}?ssl_ca_certs={authority.ca}"], 1).lock("r", TTL)
+    lock = Redlock([f"{seed.url}?ssl_ca_certs={authority.ca}"], 1).lock("r", TTL_MS)
     assert target.keys == {b"r": lock.key}
 
 
@@ -617,11 +617,11 @@ def test_cluster_url_does_not_stay_on_redis_py_fallback(
     )
     dlm = interface.redlock([f"rediss://127.0.0.1:{seed.port}?ssl_ca_certs={authority.ca}"], 20, 0.05)
     if is_known:
-        assert dlm.lock("earlier", TTL)
+        assert dlm.lock("earlier", TTL_MS)
         seed.reset()
         node.reset()
     seed.alerts, node.alerts = 2, 2 * is_known
-    assert dlm.lock("r", TTL).key == target.keys[b"r"]
+    assert dlm.lock("r", TTL_MS).key == target.keys[b"r"]
     assert not (is_known and "falling back to redis-py" in caplog.text)
 
 
@@ -629,7 +629,7 @@ def test_redirect_loop_stops_after_five_requests(scripted, caplog):
     first, second = scripted(), scripted()
     for one, other in [(first, second), (second, first)]:
         one.script = lambda command, port=other.port: moved_to("127.0.0.1", port) if command.name == "SET" else None
-    assert manager([first], retry_count=1).lock("r", TTL) is False
+    assert manager([first], retry_count=1).lock("r", TTL_MS) is False
     assert len(first.named("SET") + second.named("SET")) == 5
     assert "MOVED" in caplog.text
 
@@ -637,7 +637,7 @@ def test_redirect_loop_stops_after_five_requests(scripted, caplog):
 @pytest.mark.parametrize("code", ["TRYAGAIN Multiple keys", "CLUSTERDOWN Hash slot not served", "MOVED 1", "ASK 1"])
 def test_persistent_error_or_malformed_redirect_fails_lock(scripted, code):
     seed = redirecting(scripted, f"-{code}\r\n".encode())
-    assert manager([seed], retry_count=1).lock("r", TTL) is False
+    assert manager([seed], retry_count=1).lock("r", TTL_MS) is False
 
 
 @pytest.mark.timing
@@ -645,12 +645,12 @@ def test_hung_node_is_not_retried_after_clusterdown(scripted):
     hanging = scripted()
     owner = redirecting(scripted, moved_to("127.0.0.1", hanging.port))
     dlm = Redlock([f"{owner.url}?socket_timeout=20"], 1, 0.01)
-    assert dlm.lock("elsewhere", TTL)
+    assert dlm.lock("elsewhere", TTL_MS)
     healthy = redirecting(scripted, b"-CLUSTERDOWN The cluster is down\r\n")
     hanging.script = lambda command: moved_to("127.0.0.1", healthy.port) if b"r" in command.words else Action.SILENCE
     owner.script = lambda _: Action.SILENCE
     start = time.monotonic()
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert time.monotonic() - start < 5
 
 
@@ -658,7 +658,7 @@ def test_ask_redirect_is_not_cached(scripted):
     target = scripted(lambda command: OK if command.name == "ASKING" else None)
     seed = scripted(lambda command: f"-ASK 1 127.0.0.1:{target.port}\r\n".encode() if b"r" in command.words else None)
     dlm = manager([seed], retry_count=1)
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     assert [command.name for command in target.commands][-4:] == ["ASKING", "SET", "ASKING", "EVAL"]
     assert [command.name for command in seed.commands][-2:] == ["SET", "EVAL"]
 
@@ -667,7 +667,7 @@ def test_ask_redirect_is_not_cached(scripted):
 def test_timed_out_set_after_ask_is_released_with_asking(scripted):
     target = scripted(lambda command: {"ASKING": OK, "SET": Action.SILENCE}.get(command.name))
     seed = redirecting(scripted, f"-ASK 1 127.0.0.1:{target.port}\r\n".encode())
-    assert Redlock([f"{seed.url}?socket_timeout=0.2"], 1).lock("r", TTL) is False
+    assert Redlock([f"{seed.url}?socket_timeout=0.2"], 1).lock("r", TTL_MS) is False
     wait_until(lambda: [command.name for command in target.commands][-3:] == ["SET", "ASKING", "EVAL"])
 
 
@@ -675,7 +675,7 @@ def test_redirect_to_dead_node_fails_lock(scripted, spawn, caplog):
     dead = spawn()
     dead.kill()
     seed = redirecting(scripted, moved_to(dead.host, dead.port))
-    assert manager([seed], retry_count=2).lock("r", TTL) is False
+    assert manager([seed], retry_count=2).lock("r", TTL_MS) is False
     assert "cannot connect" in caplog.text
     assert len(seed.named("SET")) == 2
 
@@ -688,12 +688,12 @@ def test_redirect_is_ignored_after_round_is_decided(scripted, masters):
     seed = redirecting(scripted, DelayedReply(0.2, moved_to("127.0.0.1", target.port)))
     dlm = manager([seed, *servers])
     while not seed.named("SET"):  # the seed may not be connected in time for the first lock
-        dlm.unlock(dlm.lock("warm", TTL))
-    lock = dlm.lock("r", TTL)
+        dlm.unlock(dlm.lock("warm", TTL_MS))
+    lock = dlm.lock("r", TTL_MS)
     assert held(servers) == [lock.key] * 2
     wait_until(lambda: any(command.words[1] == b"r" for command in seed.named("SET")))
     time.sleep(0.3)
-    dlm.unlock(dlm.lock("other", TTL))  # makes the session read the replies that arrived in the meantime
+    dlm.unlock(dlm.lock("other", TTL_MS))  # makes the session read the replies that arrived in the meantime
     assert not [command for command in target.named("SET") if command.words[1] == b"r"]
 
 
@@ -702,7 +702,7 @@ def test_failed_round_releases_on_redirect_target(scripted):
     """The release follows the SET on the same connection, so that no key is left behind."""
     target, held_late = scripted(), redirecting(scripted, DelayedReply(0.3, NIL))
     seed = scripted(lambda command: moved_to("127.0.0.1", target.port) if b"r" in command.words else None)
-    assert manager([seed, held_late], retry_count=1).lock("r", TTL) is False
+    assert manager([seed, held_late], retry_count=1).lock("r", TTL_MS) is False
     about = [command for command in target.commands if b"r" in command.words]
     assert [command.name for command in about] == ["SET", "EVAL"]
     assert len({command.connection for command in about}) == 1
@@ -714,10 +714,10 @@ def test_falls_back_to_seed_when_cached_node_hangs(scripted):
     target = scripted()
     seed = redirecting(scripted, moved_to("127.0.0.1", target.port))
     dlm = Redlock([seed.url], 20, 0.1)
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     target.script = lambda command: Action.SILENCE if command.name == "SET" else None
     seed.script = lambda _: None
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert seed.keys == {b"r": lock.key}
 
 
@@ -725,10 +725,10 @@ def test_falls_back_to_seed_immediately_when_cached_node_dies(scripted):
     target = scripted()
     seed = redirecting(scripted, moved_to("127.0.0.1", target.port))
     dlm = Redlock([seed.url], 1)
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     target.stop()
     seed.script = lambda command: OK if command.name == "SET" else None
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 # -- redis-py's own clients --------------------------------------------------------------------------------------------
@@ -743,7 +743,7 @@ def test_sentinel_and_cluster_clients_get_native_connections(sentinel_group, clu
     )
     assert is_native(dlm)
     for key in map(cluster.key_at, cluster.nodes):
-        lock = run(dlm.lock(key, TTL)) if is_async else dlm.lock(key, TTL)
+        lock = run(dlm.lock(key, TTL_MS)) if is_async else dlm.lock(key, TTL_MS)
         assert [sentinel_group.master.get(key), cluster.get(key)] == [lock.key] * 2
     if not is_async:
         of_cluster.close()
@@ -756,7 +756,7 @@ def test_sentinel_and_cluster_hosts_may_be_bytes(sentinel_group, cluster, librar
     of_cluster = library.RedisCluster(host=cluster.nodes[0].host.encode(), port=cluster.nodes[0].port)
     dlm = (AsyncRedlock if is_async else Redlock)([sentinel.master_for(SERVICE), of_cluster])
     assert is_native(dlm)
-    lock = run(dlm.lock("r", TTL)) if is_async else dlm.lock("r", TTL)
+    lock = run(dlm.lock("r", TTL_MS)) if is_async else dlm.lock("r", TTL_MS)
     assert [sentinel_group.master.get("r"), cluster.get("r")] == [lock.key] * 2
     dlm._redlock_route().server_set.update_seeds()  # as after an outage
     if not is_async:
@@ -766,18 +766,18 @@ def test_sentinel_and_cluster_hosts_may_be_bytes(sentinel_group, cluster, librar
 def test_cluster_client_skips_dead_startup_node(cluster):
     places = [("127.0.0.1", 1), (cluster.nodes[0].host, cluster.nodes[0].port)]
     client = redis.asyncio.RedisCluster(startup_nodes=[redis.asyncio.cluster.ClusterNode(*each) for each in places])
-    assert run(AsyncRedlock([client], 1).lock("r", TTL)).key == cluster.get("r")
+    assert run(AsyncRedlock([client], 1).lock("r", TTL_MS)).key == cluster.get("r")
 
 
 def test_cluster_client_follows_migrated_slot(cluster):
     client = redis.RedisCluster(host=cluster.nodes[0].host, port=cluster.nodes[0].port)
     try:
         dlm, key = Redlock([client]), cluster.key_at(cluster.nodes[1])
-        lock = dlm.lock(key, TTL)
+        lock = dlm.lock(key, TTL_MS)
         cluster.migrate(key, cluster.nodes[2])
         dlm.unlock(lock)
         assert cluster.get(key) is None
-        lock = dlm.lock(key, TTL)
+        lock = dlm.lock(key, TTL_MS)
         assert cluster.nodes[2].get(key) == lock.key
     finally:
         client.close()
@@ -792,7 +792,7 @@ def test_client_of_dead_cluster_costs_one_vote(kind, masters):
         dlm = Redlock([client, *[server.client() for server in servers]])
         for node in cluster.nodes:
             node.kill()
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         assert held(servers) == [lock.key] * 2
         dlm.unlock(lock)
         assert held(servers) == [None] * 2
@@ -850,7 +850,7 @@ def test_custom_cluster_client_inspects_and_frees_semaphore(custom_cluster_manag
 def test_custom_cluster_client_cannot_list_locks(custom_cluster_manager, caplog):
     with pytest.raises(NotImplementedError, match="cannot list locks through a custom cluster client"):
         custom_cluster_manager.locks()
-    assert custom_cluster_manager.lock("r", TTL)
+    assert custom_cluster_manager.lock("r", TTL_MS)
     assert "cannot grant locks" not in caplog.text
 
 
@@ -866,7 +866,7 @@ def test_mutual_exclusion_across_mixed_master_types(cluster, sentinel_group, mas
 
     def work(me):
         while entered.count(me) < sections or moves < 3:
-            lock = managers[me].lock("r", TTL)
+            lock = managers[me].lock("r", TTL_MS)
             if not lock:
                 return
             inside.add(me)
@@ -898,7 +898,7 @@ def test_mutual_exclusion_across_mixed_master_types(cluster, sentinel_group, mas
 @pytest.mark.parametrize("place", ["sentinel_group", "cluster"])
 def test_waiters_are_served_in_order(request, place, timed):
     places, order = [request.getfixturevalue(place)], []
-    lock = manager(places).lock("r", TTL)
+    lock = manager(places).lock("r", TTL_MS)
 
     def wait(name):
         with manager(places).mutex("r", ttl=TTL_SECONDS, renew=False):
@@ -915,5 +915,5 @@ def test_waiters_are_served_in_order(request, place, timed):
     assert sorted(order) == list(range(4))
     if timed:  # a stalled waiter is bypassed
         assert order == list(range(4))
-    assert manager(places).lock("r", TTL)
+    assert manager(places).lock("r", TTL_MS)
     assert manager(places).status("r").waiting == 0

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import LockContended, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL, assert_refused, occupy, take, warm
+from support.locks import HANG_TIMEOUT, TTL_MS, assert_refused, occupy, take, warm
 from support.restarts import GRACE_PERIOD, LONG_TTL, WITHOUT_LATENCY, as_user, grace_periods, lock_once, stranger
 from support.servers import wait_until
 from support.topology import replicate
@@ -82,7 +82,7 @@ def test_lock_is_refused_silently_but_lease_call_logs_the_failover(interface, la
     dlm = interface.manager([address])
     assert_refused(dlm, timeout=0)
     address.repoint(replica)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert grace_periods(caplog) == 0
     for _ in range(2):
         assert_refused(dlm, timeout=0)
@@ -142,7 +142,7 @@ def test_dry_run_leaves_no_key(spawn, caplog, permissions):
     """Another client never finds the key set, so a holder can restore it at any moment."""
     server = spawn("--user", "app", "on", ">secret", "~*", *permissions.split())
     dlm = Redlock([as_user(server).url])
-    assert dlm.lock("first contact", TTL)
+    assert dlm.lock("first contact", TTL_MS)
     server.restart()
     mutex = dlm.mutex("r", ttl=LONG_TTL, renew=False)
     with ThreadPoolExecutor() as threads:

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import Redlock
-from support.locks import HANG_TIMEOUT, TTL, take, warm
+from support.locks import HANG_TIMEOUT, TTL_MS, take, warm
 from support.restarts import GRACE_PERIOD, LONG_TTL, USER_WITHOUT_INFO, as_user, grace_periods, lock_once
 from support.servers import wait_until
 from support.topology import replicate
@@ -46,7 +46,7 @@ def test_new_leases_wait_out_grace_period_but_lock_does_not(spawn, caplog, timed
     with dlm.mutex("r", ttl=LONG_TTL) as lease, ThreadPoolExecutor(len(calls)) as threads:
         start = time.monotonic()
         server.restart()
-        wait_until(lambda: dlm.lock("plain", TTL))
+        wait_until(lambda: dlm.lock("plain", TTL_MS))
         assert grace_periods(caplog) == 0
         assert min(threads.map(finished_at, calls)) >= start + GRACE_PERIOD
         assert lease.owned()  # the restart kept the data
@@ -71,7 +71,7 @@ def test_lock_does_not_wait(server):
     lock_once(dlm)
     server.restart()
     start = time.monotonic()
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     assert time.monotonic() - start < GRACE_PERIOD / 2
 
 
@@ -177,14 +177,14 @@ def test_surplus_idle_connections_are_closed_while_lease_is_held(server):
     dlm = Redlock([server.url])
 
     def count_connections():
-        dlm.unlock(dlm.lock("trim", TTL))
+        dlm.unlock(dlm.lock("trim", TTL_MS))
         time.sleep(0.1)
         return len(server.connections())
 
     def count_after_burst():
         server.admin.client_pause(50)  # the calls overlap, but a longer wait would make them share connections
         with ThreadPoolExecutor(6) as threads:
-            list(threads.map(lambda number: dlm.unlock(dlm.lock(f"r{number}", TTL)), range(6)))
+            list(threads.map(lambda number: dlm.unlock(dlm.lock(f"r{number}", TTL_MS)), range(6)))
         return count_connections()
 
     with dlm.mutex("r", ttl=LONG_TTL):

@@ -9,7 +9,7 @@ import pytest
 
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock
 from support.command import run_cli
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, atake, occupy, take
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, atake, occupy, take
 from support.proxy import Mode
 from support.scripted import NIL, Action
 from support.servers import wait_until
@@ -50,10 +50,10 @@ def test_grant_requires_replica_ack(pair, interface, fencing):
 def test_extension_requires_replica_ack(pair, interface):
     master, replica = pair
     dlm = interface.manager([master], retry_count=50, min_replicas=1)
-    lock = dlm.lock("a", 5 * TTL)
+    lock = dlm.lock("a", 5 * TTL_MS)
     lease = take(dlm, "b", ttl=5 * TTL_SECONDS, timeout=HANG_TIMEOUT, renew=False)
     replica.freeze()
-    assert dlm.extend(lock, 10 * TTL) is False
+    assert dlm.extend(lock, 10 * TTL_MS) is False
     with pytest.raises(LockLost):
         lease.extend(10 * TTL_SECONDS)
     assert 0 < lease.remaining < 5 * TTL_SECONDS
@@ -84,7 +84,7 @@ def test_server_without_wait_cannot_vote(spawn, options):
     with pytest.raises(QuorumUnavailable, match="min_replicas requires WAIT"):
         take(manager(master), "r", ttl=TTL_SECONDS, timeout=0, renew=False)
     assert not master.keys()
-    assert Redlock([master.url]).lock("r", TTL)
+    assert Redlock([master.url]).lock("r", TTL_MS)
 
 
 @pytest.mark.timing
@@ -152,11 +152,11 @@ def test_second_fencing_round_requires_replica_ack(scripted, replicas):
 def test_wait_is_pipelined_with_set(pair, make_proxy):
     proxy = make_proxy(pair[0])
     dlm = manager(proxy)
-    assert dlm.lock("a", TTL)
+    assert dlm.lock("a", TTL_MS)
     proxy.forget()
     link = proxy.links[0]
     link.sent.clear()
-    dlm.lock("b", TTL)
+    dlm.lock("b", TTL_MS)
     assert link.sent.index(b"SET") < link.sent.index(b"WAIT")
 
 

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from redlock import LockLost, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, nothing_left, take
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, nothing_left, take
 
 pytestmark = [pytest.mark.one_python, pytest.mark.check, pytest.mark.linux("twemproxy")]
 
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.one_python, pytest.mark.check, pytest.mark.linux("twem
 def test_release_reaches_restarted_backend(spawn, twemproxy):
     server = spawn(aof=True)
     dlm = Redlock([twemproxy(server)])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     server.kill()
     dlm.unlock(lock)
     server.start()
@@ -29,7 +29,7 @@ def test_dropped_release_is_resent(spawn, make_proxy, twemproxy, fault):
     server = spawn()
     network = make_proxy(server)
     dlm = Redlock([twemproxy(network)])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     network.forget()
     cut = threading.Timer(0.1, getattr(network, fault, lambda: None))
     cut.start()

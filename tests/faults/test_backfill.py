@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import Redlock
-from support.locks import TTL, TTL_SECONDS, amanager, held, manager, nothing_left, take, warm, with_long_timeout
+from support.locks import TTL_MS, TTL_SECONDS, amanager, held, manager, nothing_left, take, warm, with_long_timeout
 from support.programs import run
 from support.proxy import Mode
 from support.servers import wait_until
@@ -28,7 +28,7 @@ def stays_free(server, seconds=0.4):
 
 def lock_everywhere(dlm, servers):
     """Return a lock that all masters have."""
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     wait_until(lambda: held(servers) == [lock.key] * 3)
     return lock
 
@@ -37,7 +37,7 @@ def lock_everywhere(dlm, servers):
 def test_backfill_to_resumed_master(servers, timed):
     dlm = manager(servers)
     servers[2].freeze()
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     if timed:
         time.sleep(1)
     servers[2].thaw()
@@ -52,7 +52,7 @@ def test_backfill_to_resumed_master(servers, timed):
 def test_backfill_to_restarted_master(servers):
     servers[1].kill()
     dlm = manager(servers)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     servers[1].start()
     wait_until(lambda: held(servers) == [lock.key] * 3)
     dlm.unlock(lock)
@@ -66,7 +66,7 @@ def test_backfill_after_foreign_lock_expires(servers, make_proxy):
     warm(dlm, servers)
     proxies[1].delay = proxies[2].delay = 0.1  # so that the refusal comes before the quorum
     servers[0].admin.set("r", "other", px=500)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     wait_until(lambda: held(servers) == [lock.key] * 3)
     dlm.unlock(lock)
@@ -99,7 +99,7 @@ def test_async_backfill_to_resumed_master(servers):
 def test_no_backfill_after_release(servers):
     dlm = manager(servers)
     servers[2].freeze()
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     dlm.unlock(lock)
     servers[2].thaw()
     stays_free(servers[2])
@@ -109,7 +109,7 @@ def test_no_backfill_after_release(servers):
 @pytest.mark.all_server_kinds
 def test_no_backfill_after_release_by_other_process(servers):
     servers[2].kill()
-    lock = manager(servers).lock("r", TTL)
+    lock = manager(servers).lock("r", TTL_MS)
     unlock = "Redlock(sys.argv[2:]).unlock(Lock(0, 'r', sys.argv[1].encode()))"
     run(unlock, lock.key.decode(), *(server.url for server in servers))
     assert held(servers[:2]) == [None] * 2
@@ -136,8 +136,8 @@ def test_grant_is_ignored_once_release_is_sent(scripted):
 
     async def main():
         adlm = amanager([scripted(script)], retry_count=1)
-        await adlm.unlock(await adlm.lock("warm", TTL))
-        return await asyncio.gather(adlm.lock("a", TTL), adlm.lock("b", TTL))
+        await adlm.unlock(await adlm.lock("warm", TTL_MS))
+        return await asyncio.gather(adlm.lock("a", TTL_MS), adlm.lock("b", TTL_MS))
 
     assert asyncio.run(main()) == [False, False]
 
@@ -197,7 +197,7 @@ def test_locks_sharing_a_value_are_independent(servers):
 
     servers[2].kill()
     dlm = Mine([server.url for server in servers])
-    one, _ = dlm.lock("one", TTL), dlm.lock("other", TTL)
+    one, _ = dlm.lock("one", TTL_MS), dlm.lock("other", TTL_MS)
     dlm.unlock(one)
     assert [server.get("one") for server in servers[:2]] == [None] * 2
     assert [server.get("other") for server in servers[:2]] == [b"host:1"] * 2
@@ -214,7 +214,7 @@ def test_failed_attempt_is_released_after_reconnect(servers, make_proxy):
     for proxy in proxies:
         proxy.mode = Mode.SWALLOW_REPLIES
     with ThreadPoolExecutor() as threads:
-        call = threads.submit(dlm.lock, "r", TTL)
+        call = threads.submit(dlm.lock, "r", TTL_MS)
         wait_until(lambda: all(held(servers)))
         for proxy in proxies:
             proxy.refuse()
@@ -255,7 +255,7 @@ def test_backfill_rate_is_bounded(servers):
 def test_rejected_releases_are_retried_sequentially(servers):
     dlm = manager(servers)
     names = [f"r{number}" for number in range(50)]
-    locks = [dlm.lock(name, TTL) for name in names]
+    locks = [dlm.lock(name, TTL_MS) for name in names]
     wait_until(lambda: all(servers[2].get(name) for name in names))
     servers[2].admin.config_set("min-replicas-to-write", 1)
     before = commands(servers[2], "eval", "evalsha", "delifeq")

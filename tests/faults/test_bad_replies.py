@@ -7,7 +7,7 @@ import time
 import pytest
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, manager, take
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, manager, take
 from support.scripted import NIL, OK, PUSH, Action, DelayedReply
 from support.servers import wait_until
 
@@ -86,7 +86,7 @@ def releases(server):
 @pytest.mark.parametrize("name", [name for name in ERRORS if name not in {"MOVED", "ASK"}])  # these are followed
 def test_error_reply_is_not_a_vote_and_is_logged(scripted, caplog, name):
     server = scripted(always("SET", ERRORS[name]))
-    assert prompt(lambda: manager([server]).lock("r", TTL)) is False
+    assert prompt(lambda: manager([server]).lock("r", TTL_MS)) is False
     word = ERRORS[name].split()[0 if name != "unknown" else 1].lstrip(b"-").decode()
     assert word in caplog.text
 
@@ -95,7 +95,7 @@ def test_error_reply_is_not_a_vote_and_is_logged(scripted, caplog, name):
 def test_minority_error_is_outvoted(scripted, name):
     servers = [scripted(always("SET", ERRORS[name])), scripted(), scripted()]
     dlm = manager(servers, retry_count=1)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     dlm.unlock(lock)
     wait_until(lambda: not any(server.keys for server in servers), 2)
@@ -114,14 +114,14 @@ def test_error_resembling_vote_is_a_failure(scripted, text):
 @pytest.mark.parametrize("text", [b"released", b"absent"])
 def test_error_resembling_release_result_is_logged(scripted, caplog, text):
     server = scripted(lambda command: b"-" + text + b"\r\n" if command.name in {"EVAL", "EVALSHA"} else None)
-    manager([server]).unlock(Lock(TTL, "r", b"key"))
+    manager([server]).unlock(Lock(TTL_MS, "r", b"key"))
     assert f"Error unlocking resource r in server {server.host}:{server.port}/0: {text.decode()}" in caplog.text
 
 
 @pytest.mark.parametrize("name", NOT_OK)
 def test_only_an_exact_ok_is_a_vote(scripted, name):
     server = scripted(always("SET", NOT_OK[name]))
-    assert prompt(lambda: manager([server]).lock("r", TTL)) is False
+    assert prompt(lambda: manager([server]).lock("r", TTL_MS)) is False
 
 
 @pytest.mark.slow
@@ -129,7 +129,7 @@ def test_only_an_exact_ok_is_a_vote(scripted, name):
 @pytest.mark.parametrize("where", ["reply", "greeting"])
 def test_garbage_is_not_a_vote_and_does_not_block(scripted, name, where):
     server = scripted(greeting=GARBAGE[name]) if where == "greeting" else scripted(always("SET", GARBAGE[name]))
-    assert prompt(lambda: manager([server], retry_count=2).lock("r", TTL)) is False
+    assert prompt(lambda: manager([server], retry_count=2).lock("r", TTL_MS)) is False
 
 
 @pytest.mark.parametrize("name", ["http", "binary", "huge bulk", "huge array"])
@@ -137,7 +137,7 @@ def test_minority_garbage_is_outvoted(scripted, name):
     servers = [scripted(always("SET", GARBAGE[name])), scripted(), scripted()]
     dlm = manager(servers, retry_count=1)
     for _ in range(3):
-        lock = prompt(lambda: dlm.lock("r", TTL))
+        lock = prompt(lambda: dlm.lock("r", TTL_MS))
         assert lock
         prompt(lambda lock=lock: dlm.unlock(lock))
 
@@ -146,7 +146,7 @@ def test_minority_garbage_is_outvoted(scripted, name):
 @pytest.mark.parametrize("act", [Action.CLOSE, Action.RESET, Action.SILENCE])
 def test_disconnect_or_timeout_is_not_a_vote(scripted, act):
     server = scripted(always("SET", act))
-    assert prompt(lambda: manager([server]).lock("r", TTL)) is False
+    assert prompt(lambda: manager([server]).lock("r", TTL_MS)) is False
 
 
 @pytest.mark.slow
@@ -156,7 +156,7 @@ def test_handshake_error_sets_no_key(scripted, name):
     reply = {**ERRORS, **GARBAGE}[name]
     server = scripted(lambda command: reply if command.name in {"AUTH", "HELLO", "SELECT"} else None)
     dlm = Redlock([f"redis://user:password@{server.host}:{server.port}/1"], 2, 0.01)
-    assert prompt(lambda: dlm.lock("r", TTL)) is False
+    assert prompt(lambda: dlm.lock("r", TTL_MS)) is False
     assert server.keys == {}
 
 
@@ -176,7 +176,7 @@ def serves(server, query=""):
     """Return whether a manager can lock and unlock on this server with one attempt each."""
     dlm = Redlock([server.url + query], 1)
     for _ in range(2):
-        lock = prompt(lambda: dlm.lock("r", TTL))
+        lock = prompt(lambda: dlm.lock("r", TTL_MS))
         if not lock or server.keys.get(b"r") != lock.key:
             return False
         prompt(lambda lock=lock: dlm.unlock(lock))
@@ -216,7 +216,7 @@ def test_proxy_disconnecting_on_unsupported_commands(scripted):
 @pytest.mark.parametrize("code", [b"NOAUTH", b"WRONGPASS", b"NOPERM"])
 def test_auth_failure_does_not_fall_back_to_resp2(scripted, caplog, code):
     server = scripted(always("HELLO", b"-" + code + b" no\r\n"))
-    assert prompt(lambda: manager([server], retry_count=1).lock("r", TTL)) is False
+    assert prompt(lambda: manager([server], retry_count=1).lock("r", TTL_MS)) is False
     assert server.keys == {}
     assert {command.name for command in server.commands} == {"HELLO"}
     step = "connection setup" if code == b"NOPERM" else "authentication"
@@ -230,7 +230,7 @@ def test_auth_is_retried_without_username(scripted):
         return HELLO_ERRORS["unknown"] if command.name == "HELLO" else None
 
     server = scripted(redis_5)
-    assert prompt(lambda: Redlock([f"redis://user:secret@{server.host}:{server.port}/1"], 1).lock("r", TTL))
+    assert prompt(lambda: Redlock([f"redis://user:secret@{server.host}:{server.port}/1"], 1).lock("r", TTL_MS))
     handshake = [command.words for command in server.commands if command.name in {"AUTH", "SELECT"}]
     assert handshake[-2:] == [(b"AUTH", b"secret"), (b"SELECT", b"1")]
 
@@ -238,7 +238,7 @@ def test_auth_is_retried_without_username(scripted):
 def test_restart_guard_requires_info(scripted):
     server = scripted(lambda command: Action.CLOSE if command.name in {"HELLO", "INFO"} else None)
     dlm = Redlock([server.url], 1, restart_guard=True)
-    assert prompt(lambda: dlm.lock("r", TTL)) is False
+    assert prompt(lambda: dlm.lock("r", TTL_MS)) is False
     assert server.keys == {}
 
 
@@ -256,7 +256,7 @@ def test_unlock_falls_back_to_eval_on_noscript(scripted):
     server = scripted(always("EVALSHA", b"-NOSCRIPT No matching script. Please use EVAL.\r\n"))
     dlm = manager([server])
     for _ in range(2):
-        dlm.unlock(dlm.lock("r", TTL))
+        dlm.unlock(dlm.lock("r", TTL_MS))
         assert server.keys == {}
 
 
@@ -283,7 +283,7 @@ def test_unlock_without_evalsha_permission(scripted, denied):
     error = b"-NOPERM this user has no permissions to run the '%s' command\r\n" % denied.lower().encode()
     server = scripted(always(denied, error))
     dlm = manager([server])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     dlm.unlock(lock)
     assert server.keys == {}
@@ -295,7 +295,7 @@ def test_unlock_without_evalsha_permission(scripted, denied):
 def test_each_attempt_has_unique_lock_value(scripted):
     """If all attempts shared a value, a late release of the first would delete the key that the second set."""
     server = scripted(always("SET", NIL))
-    assert manager([server], retry_count=5, retry_delay=0.001).lock("r", TTL) is False
+    assert manager([server], retry_count=5, retry_delay=0.001).lock("r", TTL_MS) is False
     keys = [command.words[2] for command in server.named("SET")]
     assert len(keys) == len(set(keys)) == 5
 
@@ -307,7 +307,7 @@ def test_uncertain_set_is_released_on_same_connection(scripted, reply):
     """A release on another connection can overtake its SET. On the same connection it cannot."""
     servers = [scripted(always("SET", reply)), scripted(always("SET", reply)), scripted()]
     dlm = Redlock([f"{server.url}?socket_timeout=0.4" for server in servers], 2, 0.02)
-    assert prompt(lambda: dlm.lock("r", TTL)) is False
+    assert prompt(lambda: dlm.lock("r", TTL_MS)) is False
     for server in servers:
         wait_until(lambda server=server: _all_released(server), 3, "a release for every SET")
 
@@ -320,7 +320,7 @@ def _all_released(server):
 def test_failed_attempt_releases_minority_grant(scripted):
     """One master grants the lock and two refuse it. The first one is soon free again."""
     servers = [scripted(), scripted(always("SET", NIL)), scripted(always("SET", NIL))]
-    assert manager(servers, retry_count=1).lock("r", TTL) is False
+    assert manager(servers, retry_count=1).lock("r", TTL_MS) is False
     wait_until(lambda: not servers[0].keys, 2)
 
 
@@ -349,7 +349,7 @@ def test_managers_agree_on_first_master(scripted):
 def test_retry_fans_out_after_first_master_grants(scripted):
     """All masters refuse the lock once and then grant it."""
     servers = [scripted(on("SET", NIL)) for _ in range(3)]
-    lock = manager(servers, retry_count=10, retry_delay=0.001).lock("r", TTL)
+    lock = manager(servers, retry_count=10, retry_delay=0.001).lock("r", TTL_MS)
     assert lock
     wait_until(lambda: sum(server.keys == {b"r": lock.key} for server in servers) >= 2)
 
@@ -378,10 +378,10 @@ def test_late_reply_does_not_desync_connection(scripted, protocol, between):
 
     server = scripted(script)
     dlm = Redlock([f"{server.url}?protocol={protocol}&socket_timeout=0.4"], 1)
-    assert dlm.lock("FIRST", TTL) is False
+    assert dlm.lock("FIRST", TTL_MS) is False
     end = time.monotonic() + 1.0
     while time.monotonic() < end:
-        assert dlm.lock("SECOND", TTL) is False
+        assert dlm.lock("SECOND", TTL_MS) is False
         time.sleep(0.01)
 
 
@@ -394,7 +394,7 @@ def test_late_release_reply_is_not_a_grant(scripted):
     dlm = manager([server], retry_count=1)
     prompt(lambda: dlm.unlock(Lock(0, "r", b"k" * 22)))
     for _ in range(3):
-        assert prompt(lambda: dlm.lock("r", TTL)) is False
+        assert prompt(lambda: dlm.lock("r", TTL_MS)) is False
 
 
 def test_pushes_are_not_read_as_replies(scripted):
@@ -402,9 +402,9 @@ def test_pushes_are_not_read_as_replies(scripted):
     server = scripted(lambda command: [PUSH, NIL, PUSH] if command.words[:2] == (b"SET", b"held") else None)
     dlm = Redlock([f"{server.url}?protocol=3"], 1)
     for _ in range(3):
-        lock = dlm.lock("free", TTL)
+        lock = dlm.lock("free", TTL_MS)
         assert lock
-        assert dlm.lock("held", TTL) is False
+        assert dlm.lock("held", TTL_MS) is False
         dlm.unlock(lock)
         assert server.keys == {}
 
@@ -418,8 +418,8 @@ def test_unsolicited_greeting_is_not_a_reply(scripted):
     for place in (server, granting):
         dlm = manager([place], retry_count=1)
         for _ in range(4):
-            prompt(lambda dlm=dlm: dlm.lock("free", TTL))
-            assert prompt(lambda dlm=dlm: dlm.lock("held", TTL)) is False
+            prompt(lambda dlm=dlm: dlm.lock("free", TTL_MS))
+            assert prompt(lambda dlm=dlm: dlm.lock("held", TTL_MS)) is False
 
 
 @pytest.mark.parametrize(
@@ -446,8 +446,8 @@ def test_extra_reply_does_not_desync_connection(scripted, extra, name, position)
     server.script = script
     dlm = manager([server], retry_count=1)
     for _ in range(4):
-        lock = prompt(lambda: dlm.lock("free", TTL))
-        assert prompt(lambda: dlm.lock("held", TTL)) is False
+        lock = prompt(lambda: dlm.lock("free", TTL_MS))
+        assert prompt(lambda: dlm.lock("held", TTL_MS)) is False
         if lock:
             prompt(lambda lock=lock: dlm.unlock(lock))
 
@@ -471,7 +471,7 @@ def test_stray_reply_in_handshake_does_not_grant_held_lock(scripted, name, unsup
     server.script = script
     dlm = manager([server], retry_count=1)
     for _ in range(3):
-        assert prompt(lambda: dlm.lock("held", TTL)) is False
+        assert prompt(lambda: dlm.lock("held", TTL_MS)) is False
     assert postponed
 
 
@@ -479,8 +479,8 @@ def test_stray_reply_in_handshake_does_not_grant_held_lock(scripted, name, unsup
 def test_proxy_with_odd_reply_to_info_works_like_one_that_hides_it(scripted, reply):
     server = scripted(always("INFO", reply))
     dlm = manager([server], retry_count=1)
-    assert dlm.lock("r", TTL)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS)
+    assert dlm.lock("r", TTL_MS) is False
     asked = {command.connection for command in server.named("INFO")}
     assert asked.isdisjoint(command.connection for command in server.named("SET"))
 
@@ -502,7 +502,7 @@ def test_set_is_not_resent_after_connection_reset(scripted):
 
     server.script = script
     dlm = manager([server], retry_count=3, retry_delay=0.01)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     if lock is False:
         wait_until(lambda: not server.keys, 2)
     else:
@@ -512,16 +512,16 @@ def test_set_is_not_resent_after_connection_reset(scripted):
 def test_slow_handshake_reduces_validity(scripted):
     """The client must complete the handshake before it can send the SET."""
     server = scripted(lambda command: DelayedReply(0.2, OK) if command.name == "SELECT" else None)
-    lock = Redlock([f"{server.url}/1"], 1).lock("r", TTL)
+    lock = Redlock([f"{server.url}/1"], 1).lock("r", TTL_MS)
     assert lock
-    assert lock.validity <= TTL - 200 - (TTL // 100 + 2)
+    assert lock.validity <= TTL_MS - 200 - (TTL_MS // 100 + 2)
 
 
 @pytest.mark.slow
 def test_deadline_is_per_round(scripted):
     """Five unresponsive masters take as much time as one."""
     servers = [scripted(always("SET", Action.SILENCE)) for _ in range(5)]
-    assert prompt(lambda: manager(servers).lock("r", TTL)) is False
+    assert prompt(lambda: manager(servers).lock("r", TTL_MS)) is False
 
 
 def test_healthy_connection_is_reused(scripted):
@@ -529,7 +529,7 @@ def test_healthy_connection_is_reused(scripted):
     server = scripted()
     dlm = manager([server])
     for _ in range(50):
-        dlm.unlock(dlm.lock("r", TTL))
+        dlm.unlock(dlm.lock("r", TTL_MS))
     assert server.connections == 1
     assert {command.connection for command in server.commands} == {1}
 
@@ -537,7 +537,7 @@ def test_healthy_connection_is_reused(scripted):
 def test_failed_attempts_reuse_connections(scripted):
     server = scripted(always("SET", NIL))
     dlm = manager([server], retry_count=20, retry_delay=0.001)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert server.connections == 1
 
 

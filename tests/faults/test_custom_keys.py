@@ -11,7 +11,7 @@ import redis.asyncio
 
 from redlock import AsyncRedlock, Lock
 from support.clients import also_through_delegates
-from support.locks import TTL, held, manager, nothing_left, warm, with_long_timeout
+from support.locks import TTL_MS, held, manager, nothing_left, warm, with_long_timeout
 from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
@@ -40,9 +40,9 @@ def stays_locked(server):
 @also_through_delegates
 def test_failed_attempt_does_not_release_holder(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
-    lock = with_fixed_value(dlm).lock("r", TTL)
+    lock = with_fixed_value(dlm).lock("r", TTL_MS)
     for _ in range(3):
-        assert not dlm.lock("r", TTL)
+        assert not dlm.lock("r", TTL_MS)
     dlm.unlock(lock)
     nothing_left(servers)
 
@@ -52,7 +52,7 @@ def test_extend_reaches_server_with_grant_in_flight(servers, make_proxy):
     proxy = make_proxy(servers[2])
     dlm = connected([*servers[:2], with_long_timeout(proxy)], servers)
     proxy.delay = 0.3
-    lock = dlm.extend(dlm.lock("r", 2000), TTL)
+    lock = dlm.extend(dlm.lock("r", 2000), TTL_MS)
     time.sleep(2)
     assert held(servers) == [KEY] * 3
     dlm.unlock(lock)
@@ -65,7 +65,7 @@ def test_extend_reaches_server_with_grant_in_flight(servers, make_proxy):
 def test_unlock_of_original_lock_after_extend(interface, delegates, servers, through_copy):
     dlm = interface.manager(servers[:1], delegates=delegates)
     lock = with_fixed_value(dlm).lock("r", 1000)
-    assert dlm.extend(Lock(*lock) if through_copy else lock, TTL)
+    assert dlm.extend(Lock(*lock) if through_copy else lock, TTL_MS)
     time.sleep(1)
     dlm.unlock(lock)
     nothing_left(servers)
@@ -76,7 +76,7 @@ def test_duplicate_lock_value_warns_once(masters, caplog):
     reports = []
     for key in "abbbcc":
         dlm.get_unique_id = lambda key=key: key
-        dlm.unlock(dlm.lock("r", TTL))
+        dlm.unlock(dlm.lock("r", TTL_MS))
         reports.append(caplog.text.count("returned the same lock value twice"))
     assert reports == [0, 0, 1, 1, 1, 1]
 
@@ -87,10 +87,10 @@ def test_grant_arriving_after_release_is_released(servers, make_proxy, is_free):
     dlm = manager([*servers[:2], with_long_timeout(proxy)])
     warm(dlm, servers)
     for server in [] if is_free else servers[:2]:
-        server.admin.set("r", "another", px=TTL)
+        server.admin.set("r", "another", px=TTL_MS)
     proxy.delay = 0.3
     servers[2].admin.config_resetstat()
-    if lock := with_fixed_value(dlm).lock("r", TTL):
+    if lock := with_fixed_value(dlm).lock("r", TTL_MS):
         dlm.unlock(lock)
     assert bool(lock) is is_free
     wait_until(lambda: "cmdstat_set" in servers[2].admin.info("commandstats") and not servers[2].get("r"))
@@ -110,9 +110,9 @@ def test_cancelled_attempt_releases_grant(masters, make_proxy, is_native):
         url = with_long_timeout(proxy).url
         async with CustomClient.from_url(url) as client, AsyncRedlock([url if is_native else client]) as dlm:
             with_fixed_value(dlm)
-            await dlm.unlock(await dlm.lock("r", TTL))
+            await dlm.unlock(await dlm.lock("r", TTL_MS))
             proxy.delay = 0.3
-            call = asyncio.create_task(dlm.lock("r", TTL))
+            call = asyncio.create_task(dlm.lock("r", TTL_MS))
             await asyncio.to_thread(wait_until, lambda: server.get("r"))
             if not call.cancel():
                 await dlm.unlock(await call)
@@ -130,7 +130,7 @@ def test_unlock_after_manual_pexpire(interface, delegates, masters):
     dlm.get_unique_id = lambda: uuid.uuid4().hex
     lock = dlm.lock("r", 500)
     assert type(lock) is Lock
-    assert server.admin.pexpire("r", TTL)
+    assert server.admin.pexpire("r", TTL_MS)
     time.sleep(0.6)
     dlm.unlock(lock)
     assert not server.get("r")
@@ -140,7 +140,7 @@ def test_failed_release_is_not_retried(masters, make_proxy):
     (server,) = masters(1)
     proxy = make_proxy(server)
     dlm = connected([proxy], [server])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     proxy.stop()
     dlm.unlock(lock)
     proxy.accept()

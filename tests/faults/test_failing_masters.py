@@ -15,7 +15,7 @@ import redis
 from redlock import Lock, QuorumUnavailable, Redlock
 from support.locks import (
     HANG_TIMEOUT,
-    TTL,
+    TTL_MS,
     TTL_SECONDS,
     held,
     is_held,
@@ -72,10 +72,10 @@ def test_lock_and_unlock_reach_every_master(masters, count):
     servers = masters(count)
     dlm = manager(servers)
     warm(dlm, servers)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert isinstance(lock, Lock)
     wait_until(lambda: held(servers) == [lock.key] * count)  # lock() returns at quorum, the other masters follow
-    assert all(TTL - 5000 < server.admin.pttl("r") <= TTL for server in servers)
+    assert all(TTL_MS - 5000 < server.admin.pttl("r") <= TTL_MS for server in servers)
     assert dlm.unlock(lock) is None
     nothing_left(servers)
 
@@ -85,11 +85,11 @@ def test_lock_and_unlock_reach_every_master(masters, count):
 def test_contended_lock_returns_false(masters, count):
     servers = masters(count)
     holder, other = manager(servers), manager(servers, retry_count=2)
-    lock = holder.lock("r", TTL)
-    assert other.lock("r", TTL) is False
+    lock = holder.lock("r", TTL_MS)
+    assert other.lock("r", TTL_MS) is False
     wait_until(lambda: is_held(servers, lock))
     holder.unlock(lock)
-    assert other.lock("r", TTL)
+    assert other.lock("r", TTL_MS)
 
 
 @pytest.mark.all_server_kinds
@@ -99,7 +99,7 @@ def test_stale_unlock_keeps_next_holders_key(masters, count):
     servers = masters(count)
     first, second = manager(servers), manager(servers, retry_count=1000)
     expired = short_lock(first, 500)
-    taken = second.lock("r", TTL)
+    taken = second.lock("r", TTL_MS)
     assert taken
     wait_until(lambda: is_held(servers, taken))
     first.unlock(expired)
@@ -113,12 +113,12 @@ def test_unlock_after_expiry_returns_none(masters):
     lock = short_lock(dlm, 100)
     wait_until(lambda: held(servers) == [None] * 3)
     assert dlm.unlock(lock) is None
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 def test_unlock_from_new_manager(masters):
     servers = masters(3)
-    lock = manager(servers).lock("r", TTL)
+    lock = manager(servers).lock("r", TTL_MS)
     manager(servers).unlock(lock)
     nothing_left(servers)
 
@@ -132,8 +132,8 @@ def test_ttl_within_drift_is_never_granted(masters):
 
 
 def test_validity_excludes_elapsed_time_and_drift(masters):
-    lock = manager(masters(3)).lock("r", TTL)
-    assert TTL - 5000 < lock.validity <= TTL - (TTL // 100 + 2)
+    lock = manager(masters(3)).lock("r", TTL_MS)
+    assert TTL_MS - 5000 < lock.validity <= TTL_MS - (TTL_MS // 100 + 2)
 
 
 # -- dead --------------------------------------------------------------------------------------------------------------
@@ -146,13 +146,13 @@ def test_dead_minority_is_tolerated(masters, count, when, caplog):
     servers = masters(count)
     dlm = manager(servers, retry_count=1)
     if when == "warm":
-        dlm.unlock(dlm.lock("r", TTL))
+        dlm.unlock(dlm.lock("r", TTL_MS))
     for server in servers[: minority(count)]:
         server.kill()
     with assert_no_hang():
         locks = []
         for _ in range(20):
-            lock = dlm.lock("r", TTL)
+            lock = dlm.lock("r", TTL_MS)
             assert lock
             dlm.unlock(lock)
             locks.append(lock)
@@ -169,7 +169,7 @@ def test_dead_majority_fails_and_leaves_no_key(masters, count, caplog):
     for server in dead:
         server.kill()
     with assert_no_hang():
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
         assert dlm.unlock(Lock(0, "r", b"k" * 22)) is None
     nothing_left(alive)
     assert any(record.levelno >= logging.WARNING for record in caplog.records)
@@ -179,9 +179,9 @@ def test_two_masters_are_both_required(masters):
     """An even number of masters tolerates no more failures than the odd number below it."""
     servers = masters(2)
     dlm = manager(servers)
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     servers[1].kill()
-    assert dlm.lock("s", TTL) is False
+    assert dlm.lock("s", TTL_MS) is False
     wait_until(lambda: servers[0].keys() == {b"r"}, 2)
 
 
@@ -191,7 +191,7 @@ def test_no_retry_needed_after_restart(masters, count):
     servers = masters(count)
     dlm = manager(servers, retry_count=1)
     for name in "abc":  # a master that missed a lock gets it later, and would refuse the same name
-        assert dlm.lock(name, TTL)
+        assert dlm.lock(name, TTL_MS)
         for server in servers:
             server.restart()
 
@@ -199,7 +199,7 @@ def test_no_retry_needed_after_restart(masters, count):
 def test_unlock_after_restart(spawn):
     server = spawn(aof=True)
     dlm = manager([server], retry_count=1)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     server.restart()
     assert server.get("r") == lock.key
     dlm.unlock(lock)
@@ -209,26 +209,26 @@ def test_unlock_after_restart(spawn):
 def test_lock_survives_restart_with_aof(spawn):
     """With an append-only file, a lock survives kill -9 of its master."""
     servers = [spawn(aof=True)]
-    assert manager(servers).lock("r", TTL)
+    assert manager(servers).lock("r", TTL_MS)
     servers[0].restart()
-    assert manager(servers).lock("r", TTL) is False
+    assert manager(servers).lock("r", TTL_MS) is False
 
 
 def test_unlock_after_flushall(masters):
     servers = masters(3)
     dlm = manager(servers)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     for server in servers:
         server.admin.flushall()
     assert dlm.unlock(lock) is None
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 @pytest.mark.parametrize("late", [pytest.param(1, marks=pytest.mark.slow), 2, pytest.param(3, marks=pytest.mark.slow)])
 def test_lock_while_masters_are_starting(spawn, late):
     servers = [spawn(wait=position >= late) for position in range(3)]
     dlm = manager(servers, retry_count=100, retry_delay=0.1)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     for server in servers:
         server.wait_ready()
@@ -240,7 +240,7 @@ def test_restarted_master_is_used_again(masters):
     servers = masters(3)
     dlm = manager(servers)
     servers[0].kill()
-    assert dlm.lock("a", TTL)
+    assert dlm.lock("a", TTL_MS)
     servers[0].restart()
     servers[1].kill()
     wait_until(lambda: dlm.lock("b", 500), 10, "a lock with the restarted master")
@@ -255,12 +255,12 @@ def test_hung_minority_does_not_delay_locks(masters, count, when):
     servers = masters(count)
     dlm = manager(map(with_long_timeout, servers), retry_count=1)
     if when == "warm":
-        dlm.unlock(dlm.lock("r", TTL))
+        dlm.unlock(dlm.lock("r", TTL_MS))
     for server in servers[: minority(count)]:
         server.freeze()
     with assert_no_hang():
         for _ in range(100):  # this would take minutes if each iteration waited for one deadline
-            lock = dlm.lock("r", TTL)
+            lock = dlm.lock("r", TTL_MS)
             assert lock
             dlm.unlock(lock)
     nothing_left(servers[minority(count) :])
@@ -273,11 +273,11 @@ def test_lock_times_out_if_all_masters_hang(masters, count, when):
     servers = masters(count)
     dlm = manager(servers)
     if when == "warm":
-        dlm.unlock(dlm.lock("r", TTL))
+        dlm.unlock(dlm.lock("r", TTL_MS))
     for server in servers:
         server.freeze()
     with assert_no_hang():
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
     with assert_no_hang():
         dlm.unlock(Lock(0, "r", b"k" * 22))
 
@@ -301,17 +301,17 @@ def recovers_after(resumed, dlm, name="r"):
 def test_lock_recovers_after_hung_masters_resume(masters):
     servers = masters(3)
     dlm = manager(servers, retry_count=1)
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     for _ in range(2):
         for server in servers:
             server.freeze()
         end = time.monotonic() + 3
         while time.monotonic() < end:
-            assert dlm.lock("r", TTL) is False
+            assert dlm.lock("r", TTL_MS) is False
             time.sleep(0.05)
         for server in servers:
             server.thaw()
-        taken = dlm.lock("r", TTL) or dlm.lock("r", TTL)
+        taken = dlm.lock("r", TTL_MS) or dlm.lock("r", TTL_MS)
         assert taken
         dlm.unlock(taken)
 
@@ -343,16 +343,16 @@ def test_failed_lock_leaves_no_key_on_hung_masters(masters, count, when):
     servers = masters(count)
     dlm = manager(servers)
     if when == "warm":
-        dlm.unlock(dlm.lock("warm", TTL))
+        dlm.unlock(dlm.lock("warm", TTL_MS))
     hung = servers[: count - minority(count)]
     for server in hung:
         server.freeze()
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     for server in hung:
         server.thaw()
     nothing_left(servers)
     assert_stays_free(servers)
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 @pytest.mark.all_server_kinds
@@ -360,9 +360,9 @@ def test_unlock_leaves_no_key_on_hung_master(masters):
     """The other two masters granted the lock."""
     servers = masters(3)
     dlm = manager(servers)
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     servers[0].freeze()
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     dlm.unlock(lock)
     servers[0].thaw()
@@ -375,9 +375,9 @@ def test_collected_manager_leaves_no_key_on_hung_master(masters):
     """The manager is garbage-collected while a master hangs."""
     servers = masters(3)
     dlm = manager(servers)
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     servers[0].freeze()
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     del dlm
     servers[0].thaw()
     nothing_left(servers)
@@ -387,10 +387,10 @@ def test_collected_manager_leaves_no_key_on_hung_master(masters):
 def test_resumed_master_is_used_again(masters):
     servers = masters(3)
     dlm = manager(servers)
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     servers[0].freeze()
     for _ in range(3):
-        dlm.unlock(dlm.lock("r", TTL))
+        dlm.unlock(dlm.lock("r", TTL_MS))
     servers[0].thaw()
     servers[1].freeze()
     wait_until(lambda: dlm.lock("b", 500), 10, "a lock with the resumed master")
@@ -405,13 +405,13 @@ def test_release_does_not_overtake_set(masters, make_proxy):
     dlm = manager(proxies, retry_count=1)
     warm(dlm, servers)
     proxies[2].delay_requests = 0.3
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     for proxy in proxies[:2]:
         proxy.delay = 0.05
 
     def lock_another() -> None:
-        another = dlm.lock("other", TTL)
+        another = dlm.lock("other", TTL_MS)
         assert another
         dlm.unlock(another)
 
@@ -437,7 +437,7 @@ def test_network_jitter_leaves_no_key(masters, make_proxy):
     servers = masters(3)
     proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies, retry_count=2, retry_delay=0.01)
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     for proxy in proxies:
         proxy.delay_requests, proxy.jitter = 0.02, 0.1
     outcomes = Counter()
@@ -446,7 +446,7 @@ def test_network_jitter_leaves_no_key(masters, make_proxy):
         outcomes[bool(lock)] += 1
         if lock:
             dlm.unlock(lock)
-        stale = dlm.lock(f"s{attempt}", TTL)
+        stale = dlm.lock(f"s{attempt}", TTL_MS)
         if stale:
             dlm.unlock(stale)
     assert outcomes[False], "the network was not slow enough for this test"
@@ -463,9 +463,9 @@ def test_connect_time_reduces_validity(spawn, make_proxy):
     proxy = make_proxy(server)
     proxy.delay = 0.08
     url = f"redis://:secret@{proxy.host}:{proxy.port}"
-    lock = Redlock([url], 1).lock("r", TTL)
+    lock = Redlock([url], 1).lock("r", TTL_MS)
     assert lock
-    assert lock.validity <= TTL - 2 * 80 - (TTL // 100 + 2)
+    assert lock.validity <= TTL_MS - 2 * 80 - (TTL_MS // 100 + 2)
 
 
 def test_lock_fails_if_connecting_consumes_ttl(spawn, make_proxy):
@@ -481,12 +481,12 @@ def test_slowest_quorum_reply_determines_validity(masters, make_proxy):
     """Replies are delayed by 0.1, 0.4 and 0.45 seconds. The second reply completes the quorum."""
     proxies = [make_proxy(server) for server in masters(3)]
     dlm = manager(proxies, retry_count=20)
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     for proxy, delay in zip(proxies, (0.1, 0.4, 0.45), strict=True):
         proxy.delay = delay
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
-    assert lock.validity <= TTL - 400 - (TTL // 100 + 2)
+    assert lock.validity <= TTL_MS - 400 - (TTL_MS // 100 + 2)
 
 
 def test_lock_fails_if_grants_arrive_after_expiry(masters, make_proxy):
@@ -494,7 +494,7 @@ def test_lock_fails_if_grants_arrive_after_expiry(masters, make_proxy):
     servers = masters(3)
     proxies = [make_proxy(server) for server in servers]
     dlm = manager(proxies)
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     for proxy in proxies:
         proxy.delay = 0.24
     with assert_no_hang():
@@ -513,7 +513,7 @@ def test_trickled_reply_does_not_extend_deadline(scripted):
 
     server = scripted(script)
     with assert_no_hang():
-        assert manager([server], retry_count=2).lock("r", TTL) is False
+        assert manager([server], retry_count=2).lock("r", TTL_MS) is False
 
 
 # -- network -----------------------------------------------------------------------------------------------------------
@@ -540,11 +540,11 @@ def test_partitioned_minority_does_not_delay_locks(masters, broken, mode, when):
     proxies = broken(servers)
     dlm = manager(proxies, retry_count=1)
     if when == "warm":
-        dlm.unlock(dlm.lock("warm", TTL))
+        dlm.unlock(dlm.lock("warm", TTL_MS))
     proxies[0].mode = mode
     with assert_no_hang():
         for _ in range(50):
-            lock = dlm.lock("r", TTL)
+            lock = dlm.lock("r", TTL_MS)
             assert lock
             dlm.unlock(lock)
     nothing_left(servers[1:])
@@ -559,11 +559,11 @@ def test_lock_times_out_if_majority_is_partitioned(masters, broken, mode, when):
     proxies = broken(servers)
     dlm = manager(proxies)
     if when == "warm":
-        dlm.unlock(dlm.lock("warm", TTL))
+        dlm.unlock(dlm.lock("warm", TTL_MS))
     for proxy in proxies[:2]:
         proxy.mode = mode
     with assert_no_hang():
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
     nothing_left(servers)
 
 
@@ -572,7 +572,7 @@ def test_master_is_used_again_after_partition(masters, broken):
     proxies = broken(masters(1))
     dlm = manager(proxies)
     proxies[0].mode = Mode.SWALLOW
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     proxies[0].mode = Mode.PASS
     wait_until(lambda: dlm.lock("r", 500), 10, "a lock over the healed network")
 
@@ -589,7 +589,7 @@ def test_minority_dropping_syn_does_not_delay_locks(masters):
         dlm = manager([_Hole(port), *servers], retry_count=1)
         with assert_no_hang():
             for _ in range(50):
-                lock = dlm.lock("r", TTL)
+                lock = dlm.lock("r", TTL_MS)
                 assert lock
                 dlm.unlock(lock)
         nothing_left(servers)
@@ -599,7 +599,7 @@ def test_minority_dropping_syn_does_not_delay_locks(masters):
 def test_lock_times_out_if_majority_drops_syn(masters):
     servers = masters(1)
     with syn_black_hole() as one, syn_black_hole() as two, assert_no_hang():
-        assert manager([_Hole(one), _Hole(two), *servers]).lock("r", TTL) is False
+        assert manager([_Hole(one), _Hole(two), *servers]).lock("r", TTL_MS) is False
     nothing_left(servers)
 
 
@@ -608,7 +608,7 @@ def test_no_retry_needed_after_connection_reset(masters, broken):
     proxies = broken(servers)
     dlm = manager(proxies, retry_count=1)
     for _ in range(5):
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         assert lock
         for proxy in proxies:
             proxy.reset()
@@ -622,9 +622,9 @@ def test_fragmented_replies_are_reassembled(masters, broken):
     for proxy in proxies:
         proxy.mode, proxy.drip = Mode.DRIP, 0
     dlm = manager(proxies)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
-    assert manager(proxies, retry_count=1).lock("r", TTL) is False
+    assert manager(proxies, retry_count=1).lock("r", TTL_MS) is False
     dlm.unlock(lock)
     nothing_left(servers)
 
@@ -634,7 +634,7 @@ def test_lost_reply_does_not_block_retry(masters, broken):
     servers = masters(1)
     proxies = broken(servers)
     dlm = manager(proxies, retry_count=30, retry_delay=0.05)
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     proxies[0].mode = Mode.SWALLOW_REPLIES
 
     def cut():
@@ -644,7 +644,7 @@ def test_lost_reply_does_not_block_retry(masters, broken):
 
     thread = threading.Thread(target=cut)
     thread.start()
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     thread.join()
     assert lock
     assert servers[0].get("r") == lock.key
@@ -659,7 +659,7 @@ def test_no_retry_needed_after_client_kill(masters, count):
     servers = masters(count)
     dlm = manager(servers, retry_count=1)
     for _ in range(5):
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         assert lock
         for server in servers:
             server.admin.client_kill_filter(_type="normal", skipme=True)
@@ -673,13 +673,13 @@ def test_no_retry_needed_after_client_kill(masters, count):
 def test_no_retry_needed_after_idle_timeout(masters):
     servers = masters(1)
     dlm = manager(servers, retry_count=1)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     servers[0].admin.config_set("timeout", 1)
     wait_until(lambda: not servers[0].connections(), 10, "closed for idleness")
     dlm.unlock(lock)
     nothing_left(servers)
     servers[0].admin.config_set("timeout", 0)
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 # -- authentication ----------------------------------------------------------------------------------------------------
@@ -691,7 +691,7 @@ CANARY = "canary-3f9c"
 def assert_fails_and_logs(dlm, caplog, words):
     """Assert that `lock` returns False in time, `unlock` returns None and the log has the reason but no password."""
     with assert_no_hang():
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
         assert dlm.unlock(Lock(0, "r", b"k" * 22)) is None
     assert words in caplog.text
     assert CANARY not in caplog.text
@@ -704,7 +704,7 @@ def test_auth_with_password_and_acl_user(spawn):
     place = f"127.0.0.1:{server.port}"
     for url in (f"redis://:{CANARY}@{place}", f"redis://locker:{CANARY}@{place}"):
         dlm = Redlock([url], 1)
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         assert lock
         dlm.unlock(lock)
         nothing_left([server])
@@ -730,7 +730,7 @@ def test_invalid_db_is_logged(masters, caplog):
 def test_key_is_set_in_configured_db(masters):
     (server,) = masters(1)
     dlm = Redlock([f"{server.url}/5"])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert server.keys() == set()
     assert server.client(db=5).get("r") == lock.key
     dlm.unlock(lock)
@@ -749,7 +749,7 @@ def test_minimal_acl_permissions(masters, acl):
     server.admin.acl_log_reset()
     dlm = Redlock([f"redis://locker:pw@127.0.0.1:{server.port}"], 1)
     for _ in range(3):
-        lock = dlm.lock("lock:a", TTL)
+        lock = dlm.lock("lock:a", TTL_MS)
         assert lock
         dlm.unlock(lock)
         assert server.keys() == set()
@@ -761,7 +761,7 @@ def test_lock_outside_acl_key_pattern_fails(masters, caplog):
     (server,) = masters(1)
     server.admin.acl_setuser("locker", enabled=True, passwords=["+pw"], keys=["lock:*"], commands=ACLS["eval"])
     dlm = Redlock([f"redis://locker:pw@127.0.0.1:{server.port}"], 1)
-    assert dlm.lock("other", TTL) is False
+    assert dlm.lock("other", TTL_MS) is False
     assert "no permissions" in caplog.text.lower()
 
 
@@ -772,9 +772,9 @@ def test_lock_outside_acl_key_pattern_fails(masters, caplog):
 def test_oom_fails_lock_but_not_unlock(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     server.admin.config_set("maxmemory", 1)
-    assert dlm.lock("s", TTL) is False
+    assert dlm.lock("s", TTL_MS) is False
     assert "OOM" in caplog.text
     assert server.keys() == {b"r"}
     dlm.unlock(lock)
@@ -785,9 +785,9 @@ def test_oom_fails_lock_but_not_unlock(masters, caplog):
 def test_noreplicas_fails_lock_and_unlock(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     server.admin.config_set("min-replicas-to-write", 1)
-    assert dlm.lock("s", TTL) is False
+    assert dlm.lock("s", TTL_MS) is False
     caplog.clear()
     assert dlm.unlock(lock) is None
     assert "NOREPLICAS" in caplog.text or "Not enough good replicas" in caplog.text
@@ -800,10 +800,10 @@ def test_misconf_error_is_not_a_vote(spawn, caplog):
     server = spawn("--save", "3600", "1")
     (server.directory / "dump.rdb").mkdir()
     dlm = manager([server])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     server.admin.bgsave()
     wait_until(lambda: server.info("rdb_last_bgsave_status") == "err")
-    assert dlm.lock("s", TTL) is False
+    assert dlm.lock("s", TTL_MS) is False
     assert "MISCONF" in caplog.text
     caplog.clear()
     assert dlm.unlock(lock) is None
@@ -818,7 +818,7 @@ def test_read_only_replica_has_no_vote(masters, caplog):
     server.admin.replicaof("127.0.0.1", primary.port)
     wait_until(lambda: server.info("master_link_status") == "up", 20)
     dlm = manager([server])
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert "replica" in caplog.text
     primary.admin.set("r", "k" * 22)
     wait_until(lambda: server.get("r"))
@@ -829,10 +829,10 @@ def test_read_only_replica_has_no_vote(masters, caplog):
 def test_disconnected_replica_has_no_vote(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     server.admin.config_set("replica-serve-stale-data", "no")
     server.admin.replicaof("127.0.0.1", 1)
-    assert dlm.lock("s", TTL) is False
+    assert dlm.lock("s", TTL_MS) is False
     assert dlm.unlock(lock) is None
     assert "replica" in caplog.text or "MASTERDOWN" in caplog.text
 
@@ -841,7 +841,7 @@ def test_disconnected_replica_has_no_vote(masters, caplog):
 def test_busy_master_has_no_vote(masters, caplog):
     (server,) = masters(1)
     dlm = manager([server])
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     server.admin.config_set("lua-time-limit", 10)
     busy = server.client(socket_timeout=30)
     thread = threading.Thread(target=_run_forever, args=(busy,))
@@ -849,12 +849,12 @@ def test_busy_master_has_no_vote(masters, caplog):
     try:
         wait_until(lambda: "BUSY" in _ping(server.admin))
         with assert_no_hang():
-            assert dlm.lock("r", TTL) is False
+            assert dlm.lock("r", TTL_MS) is False
     finally:
         server.client().script_kill()
         thread.join()
     nothing_left([server])
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 def _run_forever(client):
@@ -872,7 +872,7 @@ def _ping(client):
 @pytest.mark.all_server_kinds
 def test_cluster_without_slots_has_no_vote(spawn, caplog):
     server = spawn("--cluster-enabled", "yes")
-    assert manager([server]).lock("r", TTL) is False
+    assert manager([server]).lock("r", TTL_MS) is False
     assert "CLUSTERDOWN" in caplog.text
 
 
@@ -881,16 +881,16 @@ def test_cluster_without_slots_has_no_vote(spawn, caplog):
 def test_client_pause_times_out_and_leaves_no_key(masters):
     servers = masters(3)
     dlm = manager(servers, retry_count=2)
-    dlm.unlock(dlm.lock("warm", TTL))
+    dlm.unlock(dlm.lock("warm", TTL_MS))
     for server in servers[:2]:
         server.admin.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
     with assert_no_hang():
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
     for server in servers[:2]:
         server.admin.client_unpause()
     nothing_left(servers)
     assert_stays_free(servers)
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 @pytest.mark.all_server_kinds
@@ -901,7 +901,7 @@ def test_foreign_value_blocks_lock_and_is_kept(masters, caplog):
     server.admin.set("string", "x")
     dlm = manager([server], retry_count=1)
     for name in ("list", "string"):
-        assert dlm.lock(name, TTL) is False
+        assert dlm.lock(name, TTL_MS) is False
         assert dlm.unlock(Lock(0, name, b"k" * 22)) is None
     assert "WRONGTYPE" in caplog.text
     assert server.keys() == {b"list", b"string"}
@@ -912,7 +912,7 @@ def test_unlock_after_script_flush(masters):
     servers = masters(3)
     dlm = manager(servers)
     for _ in range(3):
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         for server in servers:
             server.admin.script_flush()
         dlm.unlock(lock)
@@ -924,10 +924,10 @@ def test_lock_recovers_after_maxclients_error(spawn, caplog):
     server = spawn("--maxclients", "1")
     wait_until(lambda: _ping(server.admin) == "True")  # after the probe has disconnected
     dlm = manager([server])
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert "max number of clients" in caplog.text
     server.admin.config_set("maxclients", 100)
-    wait_until(lambda: dlm.lock("r", TTL))
+    wait_until(lambda: dlm.lock("r", TTL_MS))
 
 
 @pytest.mark.all_server_kinds
@@ -935,13 +935,13 @@ def test_failing_minority_is_logged_and_outvoted(masters, caplog):
     servers = masters(3)
     servers[0].admin.config_set("maxmemory", 1)
     dlm = manager(servers, retry_count=1)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     dlm.unlock(lock)
     nothing_left(servers)
 
     def is_logged_after_another_lock():
-        another = dlm.lock("s", TTL)
+        another = dlm.lock("s", TTL_MS)
         assert another
         dlm.unlock(another)
         return "OOM" in caplog.text
@@ -953,7 +953,7 @@ def test_failing_minority_is_logged_and_outvoted(masters, caplog):
 
 
 def works(dlm, server):
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     return bool(lock) and server.get("r") == lock.key and dlm.unlock(lock) is None and server.get("r") is None
 
 
@@ -973,7 +973,7 @@ def test_host_name_falls_back_to_second_address(spawn):
 def test_unresolvable_minority_is_tolerated(masters, caplog):
     servers = masters(2)
     dlm = Redlock(["redis://does-not-exist.invalid", *(server.url for server in servers)], 2)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     dlm.unlock(lock)
     nothing_left(servers)
@@ -984,7 +984,7 @@ def test_unix_socket(spawn):
     server = spawn()
     assert works(Redlock([f"unix://{server.socket_path}"]), server)
     assert works(Redlock([{"unix_socket_path": str(server.socket_path)}]), server)
-    lock = Redlock([f"unix://{server.socket_path}?db=3"]).lock("r", TTL)
+    lock = Redlock([f"unix://{server.socket_path}?db=3"]).lock("r", TTL_MS)
     assert server.client(db=3).get("r") == lock.key
 
 
@@ -994,7 +994,7 @@ def test_unix_socket_reconnects_after_restart(spawn):
     assert works(dlm, server)
     server.kill()
     server.socket_path.unlink(missing_ok=True)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     server.restart()
     wait_until(lambda: works(dlm, server), 10)
 
@@ -1046,14 +1046,14 @@ def test_tls_rejects_unknown_ca(front, authority, other_authority, caplog, trust
     tls = front(authority.server)
     query = f"?ssl_ca_certs={other_authority.ca}" if trust == "another CA" else ""
     with assert_no_hang():
-        assert Redlock([tls.url + query], 2, 0.01).lock("r", TTL) is False
+        assert Redlock([tls.url + query], 2, 0.01).lock("r", TTL_MS) is False
     assert "certificate" in caplog.text.lower()
     assert tls.accepted == 0
 
 
 def test_tls_rejects_host_name_mismatch(front, server, authority, caplog):
     tls = front(authority.stranger)
-    assert Redlock([f"{tls.url}?ssl_ca_certs={authority.ca}"], 2, 0.01).lock("r", TTL) is False
+    assert Redlock([f"{tls.url}?ssl_ca_certs={authority.ca}"], 2, 0.01).lock("r", TTL_MS) is False
     assert "certificate" in caplog.text.lower()
     assert tls.accepted == 0
     unchecked = f"{tls.url}?ssl_ca_certs={authority.ca}&ssl_check_hostname=false"
@@ -1071,22 +1071,22 @@ def test_tls_client_certificate(front, server, authority, other_authority, caplo
     trusting = f"{tls.url}?ssl_ca_certs={authority.ca}"
     own = f"&ssl_certfile={authority.client}&ssl_keyfile={authority.client_key}"
     assert works(Redlock([trusting + own]), server)
-    assert Redlock([trusting], 2, 0.01).lock("r", TTL) is False
+    assert Redlock([trusting], 2, 0.01).lock("r", TTL_MS) is False
     foreign = f"&ssl_certfile={other_authority.client}&ssl_keyfile={other_authority.client_key}"
-    assert Redlock([trusting + foreign], 2, 0.01).lock("r", TTL) is False
+    assert Redlock([trusting + foreign], 2, 0.01).lock("r", TTL_MS) is False
 
 
 @pytest.mark.slow
 def test_tls_to_plaintext_server_fails(masters):
     (server,) = masters(1)
     with assert_no_hang():
-        assert Redlock([server.url.replace("redis:", "rediss:")], 2, 0.01).lock("r", TTL) is False
+        assert Redlock([server.url.replace("redis:", "rediss:")], 2, 0.01).lock("r", TTL_MS) is False
 
 
 def test_plaintext_to_tls_server_fails(front, authority):
     tls = front(authority.server)
     with assert_no_hang():
-        assert Redlock([tls.url.replace("rediss:", "redis:")], 2, 0.01).lock("r", TTL) is False
+        assert Redlock([tls.url.replace("rediss:", "redis:")], 2, 0.01).lock("r", TTL_MS) is False
 
 
 # -- timeouts of an endpoint -------------------------------------------------------------------------------------------
@@ -1099,7 +1099,7 @@ def test_short_url_timeouts_fail_fast(masters):
     server.freeze()
     dlm = Redlock([f"{server.url}?socket_timeout=0.01&socket_connect_timeout=0.01"], 100, 0.001)
     with assert_no_hang():
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
 
 
 # -- contention --------------------------------------------------------------------------------------------------------
@@ -1115,7 +1115,7 @@ def test_mutual_exclusion_while_masters_fail(masters):
     def contend(name):
         dlm = manager(servers, retry_count=50, retry_delay=0.01)
         while not stop.is_set():
-            lock = dlm.lock("r", TTL)
+            lock = dlm.lock("r", TTL_MS)
             if lock:
                 inside.append(name)
                 overlaps.extend([tuple(inside)] if len(inside) > 1 else [])

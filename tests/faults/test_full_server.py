@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL, amanager, manager, nothing_left, occupy
+from support.locks import HANG_TIMEOUT, TTL_MS, amanager, manager, nothing_left, occupy
 from support.loops import run
 from support.proxy import syn_black_hole
 from support.servers import wait_until
@@ -71,7 +71,7 @@ def test_waiters_acquire_expired_lock(interface, full):
     with dlm.mutex("r", timeout=3):
         pass
     occupy([server], ttl=200)
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 @pytest.mark.parametrize(
@@ -141,12 +141,14 @@ def test_single_attempts_share_connection_that_opened_later(masters, make_proxy)
     async def main(black_hole):
         proxy.target = (proxy.host, black_hole)
         for _ in range(2):  # the first call waits for as long as its connection attempt lasts
-            assert await asyncio.to_thread(dlm.lock, "r", TTL) is False
+            assert await asyncio.to_thread(dlm.lock, "r", TTL_MS) is False
 
         proxy.target = (server.host, server.port)
-        assert await adlm.lock("other", TTL)
+        assert await adlm.lock("other", TTL_MS)
         proxy.target = (proxy.host, black_hole)
-        await asyncio.to_thread(wait_until, lambda: dlm.lock("r", TTL), 20, "a lock over the event loop's connection")
+        await asyncio.to_thread(
+            wait_until, lambda: dlm.lock("r", TTL_MS), 20, "a lock over the event loop's connection"
+        )
 
     with syn_black_hole() as black_hole:
         run(main(black_hole))

@@ -10,7 +10,7 @@ import pytest
 
 from redlock import AsyncRedlock
 from support.clients import also_through_delegates
-from support.locks import TTL, amanager, awarm, held, manager, occupy, take, warm
+from support.locks import TTL_MS, amanager, awarm, held, manager, occupy, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
 
@@ -45,20 +45,20 @@ def test_timeout_does_not_undo_extension_by_other_manager(servers, make_proxy):
     first = manager([*servers[:2], late])
     warm(first, servers)
     late.mode = Mode.SWALLOW_REPLIES
-    lock = first.lock("r", TTL)
+    lock = first.lock("r", TTL_MS)
     wait_until(lambda: held(servers) == [lock.key] * 3)
 
     # The extension misses the first server, where the key then expires.
     unreachable = make_proxy(servers[0])
     unreachable.refuse()
-    assert manager([unreachable, *servers[1:]]).extend(lock, 3 * TTL)
+    assert manager([unreachable, *servers[1:]]).extend(lock, 3 * TTL_MS)
     servers[0].admin.pexpire("r", 1)
 
     # The manager closes the connection with the unanswered `SET` during a later call.
     [connection] = [link for link in late.links if lock.key in link.sent]
     names = (f"other{number}" for number in itertools.count())
-    wait_until(lambda: first.lock(next(names), TTL) and not connection.open)
-    assert not manager(servers).lock("r", TTL)
+    wait_until(lambda: first.lock(next(names), TTL_MS) and not connection.open)
+    assert not manager(servers).lock("r", TTL_MS)
     assert held(servers[1:]) == [lock.key] * 2
 
 

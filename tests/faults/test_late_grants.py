@@ -13,14 +13,14 @@ import pytest
 from redlock import CannotObtainLock, LockLost, Redlock
 from redlock._asyncio.loop_host import _Caller
 from support.clients import CustomClient
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
 
 pytestmark = pytest.mark.one_python
 
-DRIFT = TTL // 100 + 2
+DRIFT_MS = TTL_MS // 100 + 2
 DELAY = 0.4  # seconds
-SHORT = 300  # ms: shorter than `DELAY`
-LONG = 1000  # ms: short enough to wait for expiry, long enough to survive a stall of the machine
+SHORT_MS = 300  # shorter than `DELAY`
+LONG_MS = 1000  # short enough to wait for expiry, long enough to survive a stall of the machine
 
 
 class Slow(logging.Handler):
@@ -88,14 +88,14 @@ def degraded(masters, spawn):
 
 def test_slow_logging_reduces_lock_validity(degraded, handler):
     handler(Slow(DELAY))
-    lock = manager(degraded).lock("r", TTL)
-    assert 0 < lock.validity <= TTL - DRIFT - DELAY * 1000
+    lock = manager(degraded).lock("r", TTL_MS)
+    assert 0 < lock.validity <= TTL_MS - DRIFT_MS - DELAY * 1000
 
 
 def test_slow_logging_reduces_lease_validity(degraded, handler):
     handler(Slow(DELAY))
     with manager(degraded).mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
-        assert 0 < lease.remaining * 1000 <= TTL - DRIFT - DELAY * 1000
+        assert 0 < lease.remaining * 1000 <= TTL_MS - DRIFT_MS - DELAY * 1000
 
 
 @pytest.mark.slow
@@ -103,26 +103,26 @@ def test_slow_logging_reduces_extension_validity(masters, handler):
     servers = masters(3)
     dlm = manager(servers)
     warm(dlm, servers)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     servers[2].kill()
     slow = Slow(DELAY)
     handler(slow)
     # A quorum may decide before the engine notices that the third master is down. Then a later call logs it.
     while not slow.is_used:
-        extended = dlm.extend(lock, TTL)
-    assert 0 < extended.validity <= TTL - DRIFT - DELAY * 1000
+        extended = dlm.extend(lock, TTL_MS)
+    assert 0 < extended.validity <= TTL_MS - DRIFT_MS - DELAY * 1000
 
 
 def test_lock_fails_on_expiry_during_logging(degraded, handler):
     handler(Slow(DELAY))
-    assert manager(degraded, retry_count=1).lock("r", SHORT) is False
+    assert manager(degraded, retry_count=1).lock("r", SHORT_MS) is False
 
 
 @pytest.mark.slow
 def test_acquire_raises_on_expiry_during_logging(degraded, handler):
     handler(Slow(DELAY))
     with pytest.raises(CannotObtainLock):
-        take(manager(degraded), "r", ttl=SHORT / 1000, timeout=0, renew=False)
+        take(manager(degraded), "r", ttl=SHORT_MS / 1000, timeout=0, renew=False)
 
 
 @pytest.fixture
@@ -143,10 +143,10 @@ def test_busy_event_loop_reduces_validity(masters, busy):
         adlm = amanager(servers, retry_count=1)
         await awarm(adlm, servers)
         busy()
-        lock = await adlm.lock("r", TTL)
-        assert 0 < lock.validity <= TTL - DRIFT - DELAY * 1000
-        extended = await adlm.extend(lock, TTL)
-        assert 0 < extended.validity <= TTL - DRIFT - DELAY * 1000
+        lock = await adlm.lock("r", TTL_MS)
+        assert 0 < lock.validity <= TTL_MS - DRIFT_MS - DELAY * 1000
+        extended = await adlm.extend(lock, TTL_MS)
+        assert 0 < extended.validity <= TTL_MS - DRIFT_MS - DELAY * 1000
         await adlm.unlock(lock)
 
     servers = masters(3)
@@ -158,12 +158,12 @@ def test_async_calls_fail_on_expiry_in_busy_loop(masters, busy):
     async def main():
         adlm = amanager(servers, retry_count=1)
         await awarm(adlm, servers)
-        lock = await adlm.lock("other", TTL)
+        lock = await adlm.lock("other", TTL_MS)
         busy()
-        assert await adlm.lock("r", SHORT) is False
+        assert await adlm.lock("r", SHORT_MS) is False
         with pytest.raises(CannotObtainLock):
-            await atake(adlm, "r", ttl=SHORT / 1000, timeout=0, renew=False)
-        assert await adlm.extend(lock, SHORT) is False
+            await atake(adlm, "r", ttl=SHORT_MS / 1000, timeout=0, renew=False)
+        assert await adlm.extend(lock, SHORT_MS) is False
 
     servers = masters(3)
     asyncio.run(main())
@@ -178,16 +178,16 @@ def test_lock_propagates_interrupt_from_logging(degraded, handler, end):
     dlm = manager(degraded)
     handler(RaisingOnce(end))
     with pytest.raises(end):
-        dlm.lock("r", TTL)
+        dlm.lock("r", TTL_MS)
     nothing_left(degraded[:2])
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 def test_unlock_completes_despite_interrupt_from_logging(masters, handler):
     servers = masters(3)
     dlm = manager(servers)
     warm(dlm, servers)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     servers[2].kill()
     handler(RaisingOnce(KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
@@ -200,7 +200,7 @@ def test_interrupt_from_logging_stops_event_loop(degraded, handler, end):
     """As with any other callback, the tasks are cancelled and release their locks."""
 
     async def main():
-        await amanager(degraded).lock("r", TTL)
+        await amanager(degraded).lock("r", TTL_MS)
         await asyncio.sleep(60)
 
     handler(RaisingOnce(end))
@@ -213,7 +213,7 @@ def test_lock_succeeds_despite_log_handler_error(degraded, handler, monkeypatch)
     reported = []
     monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: reported.append(str(unraisable.exc_value)))
     handler(RaisingOnce(OSError("no space left")))
-    assert manager(degraded).lock("r", TTL)
+    assert manager(degraded).lock("r", TTL_MS)
     assert reported == ["no space left"]
 
 
@@ -222,7 +222,7 @@ def test_lock_succeeds_despite_log_handler_error(degraded, handler, monkeypatch)
 
 def take_over(servers, name):
     for server in servers:
-        server.admin.set(name, "another", px=TTL)
+        server.admin.set(name, "another", px=TTL_MS)
 
 
 @pytest.mark.timing
@@ -235,12 +235,12 @@ def test_on_lost_runs_despite_log_handler_error(masters, handler, is_custom, err
     dlm = Redlock(clients) if is_custom else manager(servers)
     warm(dlm, servers)
     handler(Failing(error))
-    with dlm.mutex("kept", ttl=LONG / 1000) as kept:
-        leases = [take(dlm, name, ttl=LONG / 1000, on_lost=losses.put) for name in ("first", "second")]
+    with dlm.mutex("kept", ttl=LONG_MS / 1000) as kept:
+        leases = [take(dlm, name, ttl=LONG_MS / 1000, on_lost=losses.put) for name in ("first", "second")]
         for lease in leases:
             take_over(servers, lease.name)
             assert losses.get(timeout=HANG_TIMEOUT) is lease
-        time.sleep(2 * LONG / 1000)
+        time.sleep(2 * LONG_MS / 1000)
         kept.ensure()
     for client in clients:
         client.close()
@@ -251,7 +251,7 @@ def test_loss_cancels_task_despite_log_handler_error(masters, handler):
 
     async def main():
         with pytest.raises(LockLost):
-            async with amanager(servers).mutex("r", ttl=LONG / 1000, on_lost=losses.append) as lease:
+            async with amanager(servers).mutex("r", ttl=LONG_MS / 1000, on_lost=losses.append) as lease:
                 take_over(servers, "r")
                 await asyncio.sleep(HANG_TIMEOUT)
                 pytest.fail("it was not cancelled")

@@ -8,7 +8,7 @@ import pytest
 
 from redlock import Redlock
 from redlock._redlock import EXTEND_SCRIPT, SHORTEN_SCRIPT
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, assert_refused, take
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, assert_refused, take
 from support.servers import ServerKind, wait_until
 
 pytestmark = pytest.mark.one_python
@@ -49,21 +49,21 @@ def redis_60(mode=b"standalone", role=b"master", *, may_hello=True):
 def test_redis_60_grants_locks_only_as_master(scripted, role, protocol):
     server = scripted(redis_60(role=role))
     dlm = Redlock([server.url + ("?protocol=2" if protocol == b"2" else "")], 1)
-    assert bool(dlm.lock("r", TTL)) == bool(server.keys) == (role == b"master")
+    assert bool(dlm.lock("r", TTL_MS)) == bool(server.keys) == (role == b"master")
     assert {command.words[1:] for command in server.named("HELLO")} == {(protocol,)}
 
 
 @pytest.mark.parametrize("mode", [b"standalone", b"cluster"])
 def test_redis_60_cluster_is_asked_for_its_shards(scripted, mode):
     server = scripted(redis_60(mode=mode))
-    assert Redlock([server.url], 1).lock("r", TTL)
+    assert Redlock([server.url], 1).lock("r", TTL_MS)
     assert bool(server.named("CLUSTER")) == (mode == b"cluster")
 
 
 @pytest.mark.parametrize("may_hello", [False, True])
 def test_redis_60_user_without_hello_can_lock_and_is_warned(scripted, caplog, may_hello):
     server = scripted(redis_60(may_hello=may_hello))
-    assert Redlock([f"redis://user:secret@{server.host}:{server.port}"], 1).lock("r", TTL)
+    assert Redlock([f"redis://user:secret@{server.host}:{server.port}"], 1).lock("r", TTL_MS)
     assert ("+hello" in caplog.text) != may_hello
 
 
@@ -72,7 +72,7 @@ def test_negative_uptime_is_quarantined(scripted, uptime, is_granted):
     """The server subtracts two readings of its wall clock, which may have been set back in between."""
     info = bulk(b"run_id:abc\r\nuptime_in_seconds:%b\r\n" % uptime)
     server = scripted(lambda command: info if command.name == "INFO" else None)
-    assert bool(Redlock([server.url], 1, restart_guard=600).lock("r", TTL)) == is_granted
+    assert bool(Redlock([server.url], 1, restart_guard=600).lock("r", TTL_MS)) == is_granted
 
 
 @pytest.mark.parametrize("kind", [ServerKind.VALKEY91], indirect=True)
@@ -90,7 +90,7 @@ def test_denial_in_script_is_logged_for_any_username(spawn, caplog, user):
     """Since Redis 7.2, the error names the user. Proxies also mention a backend, but in transient errors."""
     server = spawn()
     server.admin.execute_command("ACL", "SETUSER", user, "on", ">pw", "~*", "+@all", "-zadd")
-    server.admin.set("r", "another", px=10 * TTL)
+    server.admin.set("r", "another", px=10 * TTL_MS)
     dlm = Redlock([f"redis://{user}:pw@{server.host}:{server.port}?socket_timeout=5"])
     with ThreadPoolExecutor(1) as pool:
         waiter = pool.submit(take, dlm, ttl=TTL_SECONDS, timeout=HANG_TIMEOUT, renew=False)
@@ -102,7 +102,7 @@ def test_denial_in_script_is_logged_for_any_username(spawn, caplog, user):
 
 
 @pytest.mark.all_server_kinds
-@pytest.mark.parametrize("left", [TTL, 2 * 10**17])
+@pytest.mark.parametrize("left", [TTL_MS, 2 * 10**17])
 def test_extension_keeps_very_long_ttl(spawn, left):
     server = spawn()
     dlm = Redlock([f"{server.url}?socket_timeout=5"])

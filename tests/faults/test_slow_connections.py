@@ -12,7 +12,7 @@ import redis
 
 from redlock import AsyncRedlock, Lock, Redlock
 from support import names
-from support.locks import TTL, TTL_SECONDS, amanager, awarm, held, is_held, manager, nothing_left, take, warm
+from support.locks import TTL_MS, TTL_SECONDS, amanager, awarm, held, is_held, manager, nothing_left, take, warm
 from support.programs import run
 from support.proxy import syn_black_hole
 from support.scripted import Action, address_of
@@ -46,7 +46,7 @@ def resolver(tmp_path, monkeypatch):
 
 def lock_in_some_call(dlm):
     """Call `lock` up to `CALLS` times and return the first lock."""
-    locks = (dlm.lock("r", TTL) for _ in range(CALLS))
+    locks = (dlm.lock("r", TTL_MS) for _ in range(CALLS))
     return next((lock for lock in locks if lock), None)
 
 
@@ -101,7 +101,7 @@ def test_slow_connect_in_event_loop(masters, add_latency):
 def test_client_name_needs_no_extra_round_trip(scripted):
     """The name is sent together with the queries about the server."""
     server = scripted(lambda command: Action.SILENCE if command.name == "CLIENT" else None)
-    assert Redlock([f"{server.url}?client_name=locker"], 1).lock("r", TTL) is False
+    assert Redlock([f"{server.url}?client_name=locker"], 1).lock("r", TTL_MS) is False
     assert [command.name for command in server.commands[:3]] == ["HELLO", "CLIENT", "HELLO"]
 
 
@@ -111,7 +111,7 @@ def test_long_url_timeouts_extend_deadline(masters, add_latency):
     servers = masters(3)
     urls = [f"{proxy.url}?socket_timeout=6&socket_connect_timeout=7" for proxy in add_latency(servers, 0.35)]
     dlm = Redlock(urls, 1)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     dlm.unlock(lock)
     nothing_left(servers)
@@ -125,7 +125,7 @@ def test_release_survives_slow_reconnect(masters, make_proxy):
     async def main():
         adlm = amanager(proxies)
         await awarm(adlm, servers)
-        lock = await adlm.lock("r", TTL)
+        lock = await adlm.lock("r", TTL_MS)
         assert lock
         for proxy in proxies:
             proxy.delay = proxy.delay_requests = LATENCY
@@ -147,7 +147,7 @@ def test_slow_dns_lookup_spans_calls(masters):
     url = f"redis://{names.name('127.0.0.1', seconds=0.8)}:{server.port}"
     source = f"""
         dlm = Redlock([{url!r}], 1)
-        say(any(dlm.lock("r", {TTL}) for _ in range({CALLS})))
+        say(any(dlm.lock("r", {TTL_MS}) for _ in range({CALLS})))
     """
     assert run(source) == "True\n"
 
@@ -166,7 +166,7 @@ def test_connects_although_first_name_server_is_down(masters):
 
         def single_attempts():
             dlm = Redlock([{url!r}], 1)
-            return any(dlm.lock("lock", {TTL}) for _ in range(3))
+            return any(dlm.lock("lock", {TTL_MS}) for _ in range(3))
 
         def thread():
             return Redlock([{url!r}]).mutex("thread").acquire(timeout=30)
@@ -218,11 +218,11 @@ def test_unreachable_addresses_are_skipped_and_remembered(masters):
         import redis
 
         dlm = Redlock([{url!r}], 1)
-        lock = next((lock for lock in (dlm.lock("r", {TTL}) for _ in range({CALLS})) if lock), None)
+        lock = next((lock for lock in (dlm.lock("r", {TTL_MS}) for _ in range({CALLS})) if lock), None)
         say(bool(lock))
         dlm.unlock(lock)
         redis.Redis(port={server.port}).client_kill_filter(_type="normal", skipme=True)
-        say(bool(dlm.lock("r", {TTL})))
+        say(bool(dlm.lock("r", {TTL_MS})))
     """
     with contextlib.ExitStack() as stack:
         for hole in holes:
@@ -252,7 +252,7 @@ def droppable(masters, make_proxy):
 def test_lock_after_idle_connections_drop(droppable):
     dlm, servers, drop = droppable
     drop()
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     assert is_held(servers, lock)
     dlm.unlock(lock)
@@ -263,7 +263,7 @@ def test_lock_after_idle_connections_drop(droppable):
 def test_unlock_after_idle_connections_drop(droppable):
     """No key is left when the call returns. The session is not driven after that."""
     dlm, servers, drop = droppable
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     drop()
     dlm.unlock(lock)
     assert held(servers) == [None] * 3
@@ -272,11 +272,11 @@ def test_unlock_after_idle_connections_drop(droppable):
 @pytest.mark.slow
 def test_extend_after_idle_connections_drop(droppable):
     dlm, servers, drop = droppable
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     drop()
-    assert dlm.extend(lock, 2 * TTL)
+    assert dlm.extend(lock, 2 * TTL_MS)
     # A quorum has extended the key when the call returns. The session is not driven after that.
-    assert sum(server.client().pttl("r") > TTL for server in servers) >= 2
+    assert sum(server.client().pttl("r") > TTL_MS for server in servers) >= 2
 
 
 @pytest.mark.slow
@@ -296,10 +296,10 @@ def test_renewal_after_idle_connections_drop(droppable):
 def test_health_check_pings_idle_connection(scripted, interval, checked, timed):
     server = scripted()
     dlm = Redlock([redis.Redis.from_url(server.url, health_check_interval=interval)], 1)
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     before = len(server.commands)
     time.sleep(0.1)
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     names = [command.name for command in server.commands[before:]]
     expected = [*checked, "SET", "EVALSHA"]
     assert names[0] == expected[0]
@@ -312,10 +312,10 @@ def test_failed_health_check_replaces_connection(masters, make_proxy):
     (server,) = masters(1)
     proxy = make_proxy(server)
     dlm = Redlock([redis.Redis.from_url(proxy.url, health_check_interval=0.05)], 1)
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     time.sleep(0.1)
     proxy.forget()
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     assert is_held([server], lock)
     dlm.unlock(lock)
@@ -331,7 +331,7 @@ def test_slow_idle_connection_is_not_treated_as_dropped(masters, make_proxy):
     warm(dlm, [server])
     time.sleep(1.2)
     proxy.delay = 0.1
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     proxy.delay = 0.0
     dlm.unlock(lock)

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from support.locks import TTL, TTL_SECONDS, held
+from support.locks import TTL_MS, TTL_SECONDS, held
 
 pytestmark = pytest.mark.one_python
 
@@ -20,7 +20,7 @@ def test_lease_on_high_latency_server(interface, masters, make_proxy, fencing):
     proxy.delay = 0.6
     with interface.manager([proxy]).mutex("r", ttl=TTL_SECONDS, timeout=0, fencing=fencing, renew=False) as lease:
         lease.extend(3 * TTL_SECONDS)
-        assert servers[0].admin.pttl("r") > TTL
+        assert servers[0].admin.pttl("r") > TTL_MS
     assert held(servers) == [None]
 
 

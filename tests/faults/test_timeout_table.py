@@ -9,12 +9,12 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import Lock, LockContended, LockLost, QuorumUnavailable, Redlock
-from support.locks import TTL, occupy, take
+from support.locks import TTL_MS, occupy, take
 from support.servers import wait_until
 
 # Each call, with its duration in seconds by default and with `socket_timeout=1.5`.
 CALLS = {
-    "lock": (lambda dlm, _: dlm.lock("r", TTL), 6.6, 5.1),
+    "lock": (lambda dlm, _: dlm.lock("r", TTL_MS), 6.6, 5.1),
     "unlock": (lambda dlm, _: dlm.unlock(Lock(0, "r", "value")), 5, 1.5),
     "extend": (lambda _, lease: lease.extend(), 5, 1.5),
     "timeout": (lambda dlm, _: take(dlm, timeout=3), 3, 3),

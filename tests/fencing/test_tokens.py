@@ -11,7 +11,7 @@ import pytest
 
 import redlock
 from redlock import AsyncRedlock, FencingUnavailable, LockLost, QuorumUnavailable
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, atake, manager, take, warm
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, atake, manager, take, warm
 from support.servers import ServerKind, wait_until
 
 pytestmark = pytest.mark.one_python
@@ -99,9 +99,9 @@ def test_scripts_are_resent_after_script_flush(servers, dlm):
 def test_fenced_and_unfenced_locks_interoperate(servers, dlm):
     other = manager(servers, retry_count=1)
     held = acquire(dlm)
-    assert not other.lock("r", TTL)
+    assert not other.lock("r", TTL_MS)
     held.release()
-    lock = other.lock("r", TTL)
+    lock = other.lock("r", TTL_MS)
     with pytest.raises(redlock.LockContended):
         acquire(dlm)
     other.unlock(lock)

@@ -16,7 +16,7 @@ from redlock import AsyncRedlock, LockContended, LockLost, Redlock
 from redlock.testing import MemoryServers
 from support.locks import (
     HANG_TIMEOUT,
-    TTL,
+    TTL_MS,
     TTL_SECONDS,
     amanager,
     held,
@@ -91,7 +91,7 @@ def test_loss_detected_on_release_is_reported(interface, masters, count, caplog)
     with pytest.raises(LockLost), dlm.mutex("r", ttl=30, on_lost=notified.append) as lease:
         wait_until(lambda: all(held(servers)))
         assert other.force_release("r")
-        assert other.lock("r", TTL)
+        assert other.lock("r", TTL_MS)
     assert (len(notified), lease.lost.is_set()) == (1, True)
     assert (dlm.stats().lost, dlm.stats().released) == (1, 0)
     assert caplog.text.count("is lost") == 1
@@ -102,7 +102,7 @@ def test_force_release_in_same_process_raises_on_exit(interface, servers):
     dlm = interface.manager(servers)
     with pytest.raises(LockLost), dlm.mutex("r", ttl=TTL_SECONDS, renew=False):
         assert dlm.force_release("r")
-        assert manager(servers).lock("r", TTL)
+        assert manager(servers).lock("r", TTL_MS)
 
 
 def test_release_waits_for_deciding_reply(interface, servers, make_proxy, timed):
@@ -281,7 +281,7 @@ def test_truthy_non_reply_is_rejected(servers, reply):
     overridden.lock_instance = lambda *_: reply()
     for dlm in (Redlock([Client()]), overridden):
         with pytest.raises(TypeError, match="instead of a server reply"):
-            dlm.lock("r", TTL)
+            dlm.lock("r", TTL_MS)
 
 
 # -- units -------------------------------------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ def test_durations_accept_timedelta(interface):
     lock = dlm.lock("r", 10 * second)
     assert 5000 < lock.validity < 10_000
     assert 15_000 < dlm.extend(lock, 20 * second).validity < 20_000
-    assert dlm.lock("t", TTL)
+    assert dlm.lock("t", TTL_MS)
     with pytest.raises(LockContended):
         take(dlm, "t", ttl=20 * second, renew=False, timeout=second / 20)
     with pytest.raises(ValueError, match="timeout"):

@@ -16,7 +16,7 @@ from support.clients import AsyncCustomClient, CustomClient
 from support.interface import Blocking
 from support.locks import (
     HANG_TIMEOUT,
-    TTL,
+    TTL_MS,
     TTL_SECONDS,
     amanager,
     flush,
@@ -73,12 +73,12 @@ def test_extend_sets_remaining_time(servers, dlm):
         before = lease.remaining
         lease.extend(2 * TTL_SECONDS)
         assert before < TTL_SECONDS < lease.remaining
-        assert sum(server.admin.pttl("r") > TTL for server in servers) >= 2
-        wait_until(lambda: all(server.admin.pttl("r") > TTL for server in servers))
+        assert sum(server.admin.pttl("r") > TTL_MS for server in servers) >= 2
+        wait_until(lambda: all(server.admin.pttl("r") > TTL_MS for server in servers))
         for server in servers:
-            server.admin.pexpire("r", TTL // 4)
+            server.admin.pexpire("r", TTL_MS // 4)
         lease.extend()  # by the ttl of the lock, and not by that of the last extension
-        wait_until(lambda: all(TTL / 2 < server.admin.pttl("r") <= TTL for server in servers))
+        wait_until(lambda: all(TTL_MS / 2 < server.admin.pttl("r") <= TTL_MS for server in servers))
 
 
 def test_extension_allows_for_drift_of_its_own_ttl(dlm):
@@ -86,14 +86,14 @@ def test_extension_allows_for_drift_of_its_own_ttl(dlm):
     lease = take(dlm, ttl=TTL_SECONDS, renew=False)
     lease.extend(LONG)
     assert TTL_SECONDS < lease.remaining < 0.75 * LONG
-    assert TTL < dlm.extend(dlm.lock("s", TTL), LONG * 1000).validity < 0.75 * LONG * 1000
+    assert TTL_MS < dlm.extend(dlm.lock("s", TTL_MS), LONG * 1000).validity < 0.75 * LONG * 1000
 
 
 def test_extension_needs_configured_quorum(servers, dlm):
     dlm.quorum = 3
-    lock, lease = dlm.lock("s", TTL), take(dlm, ttl=TTL_SECONDS, renew=False)
+    lock, lease = dlm.lock("s", TTL_MS), take(dlm, ttl=TTL_SECONDS, renew=False)
     flush(servers[:1])
-    assert dlm.extend(lock, TTL) is False
+    assert dlm.extend(lock, TTL_MS) is False
     with pytest.raises(LockLost):
         lease.extend()
 
@@ -131,7 +131,7 @@ def test_takeover_is_detected_with_one_server_down(servers, dlm, known):
     wait_until(lambda: held(servers) == [lease.key] * 3)
     servers[0].kill()
     if known:
-        dlm.unlock(dlm.lock("another", TTL))
+        dlm.unlock(dlm.lock("another", TTL_MS))
     occupy(servers[1:])
     with pytest.raises(LockLost) as caught:
         lease.extend()
@@ -212,7 +212,7 @@ def test_failed_extend_does_not_shorten_lock(servers, dlm):
         extend_during_outage(servers, lease, 3)
         for server in servers[1:]:
             server.thaw()
-        assert min(server.admin.pttl("r") for server in servers) >= 1000 * lease.remaining > TTL
+        assert min(server.admin.pttl("r") for server in servers) >= 1000 * lease.remaining > TTL_MS
 
 
 def test_extend_after_expiry_raises(servers, dlm):
@@ -255,18 +255,18 @@ def test_extend_rejects_invalid_ttl(servers, dlm, ttl, error):
 
 
 def test_any_manager_can_extend_plain_lock(servers, interface, dlm):
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     other = interface.manager(servers)
-    longer = other.extend(pickle.loads(pickle.dumps(lock)), 4 * TTL)
+    longer = other.extend(pickle.loads(pickle.dumps(lock)), 4 * TTL_MS)
     assert isinstance(longer, Lock)
     assert (longer.resource, longer.key) == ("r", lock.key)
-    assert TTL < longer.validity < 4 * TTL
-    assert sum(server.admin.pttl("r") > TTL for server in servers) >= 2  # a new session may not reach all at first
-    assert all(each.extend(lock, 4 * TTL).validity > 2 * TTL for each in (dlm, manager(servers)))
+    assert TTL_MS < longer.validity < 4 * TTL_MS
+    assert sum(server.admin.pttl("r") > TTL_MS for server in servers) >= 2  # a new session may not reach all at first
+    assert all(each.extend(lock, 4 * TTL_MS).validity > 2 * TTL_MS for each in (dlm, manager(servers)))
     other.unlock(longer)
-    assert other.extend(longer, TTL) is False
+    assert other.extend(longer, TTL_MS) is False
     with pytest.raises(AttributeError, match="resource"):
-        other.extend(False, TTL)
+        other.extend(False, TTL_MS)
 
 
 # -- an extension never shortens a lock, and respects max_hold ---------------------------------------------------------
@@ -277,7 +277,7 @@ def test_extend_never_shortens_lock(setting):
     dlm, kept = setting
     with dlm.mutex("r", ttl=LONG, renew=False) as lease:
         lease.extend(TTL_SECONDS)
-        assert dlm.extend(Lock(0, "r", lease.key), TTL)
+        assert dlm.extend(Lock(0, "r", lease.key), TTL_MS)
         assert kept() >= lease.remaining > LONG / 2
 
 
@@ -322,11 +322,11 @@ def test_lease_is_renewed_at_maxmemory(masters, interface):
     (server,) = masters(1)
     server.admin.config_set("maxmemory-policy", "noeviction")
     with interface.manager([server]).mutex("r", ttl=TTL_SECONDS) as lease:
-        server.admin.pexpire("r", TTL // 2)
+        server.admin.pexpire("r", TTL_MS // 2)
         server.admin.config_set("maxmemory", 1)
         lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
         wait_until(lambda: lease.remaining > TTL_SECONDS / 2)
-        assert server.admin.pttl("r") > TTL // 2
+        assert server.admin.pttl("r") > TTL_MS // 2
         assert not lease.lost.is_set()
         assert held([server]) == [lease.key]
 

@@ -14,7 +14,7 @@ from redlock._redlock import now
 from support.interface import Blocking
 from support.locks import (
     HANG_TIMEOUT,
-    TTL,
+    TTL_MS,
     TTL_SECONDS,
     assert_refused,
     flush,
@@ -56,12 +56,12 @@ def test_with_block_acquires_and_releases(servers, dlm):
 
 def test_lease_without_with_block(servers, dlm):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     lease.release()
     lease.release()
     assert held(servers).count(None) >= 2
     nothing_left(servers)
-    assert dlm.unlock(dlm.lock("r", TTL)) is None
+    assert dlm.unlock(dlm.lock("r", TTL_MS)) is None
     nothing_left(servers)
 
 
@@ -340,7 +340,7 @@ def test_multiple_names_share_lock_value(servers, dlm):
         assert all(held(servers, name).count(lease.key) >= 2 for name in "ab3")
         wait_until(lambda: {server.get(name) for server in servers for name in "ab3"} == {lease.key})
         lease.extend(2 * TTL_SECONDS)
-        wait_until(lambda: all(server.admin.pttl(name) > TTL for server in servers for name in "ab3"))
+        wait_until(lambda: all(server.admin.pttl(name) > TTL_MS for server in servers for name in "ab3"))
     nothing_left(servers)
 
 
@@ -400,11 +400,11 @@ def test_locked_raises_if_majority_is_down(servers, dlm):
 
 def test_stats_count_outcomes(servers, dlm):
     before = dlm.stats()
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         lease.extend()
         assert dlm.stats().held == 1
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
         assert_refused(dlm, timeout=0)
     expired = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     expired._state.advance(TTL_SECONDS)
@@ -413,7 +413,7 @@ def test_stats_count_outcomes(servers, dlm):
         expired.release()
     for server in servers[:2]:
         server.kill()
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert_refused(dlm, timeout=0)
     after = dlm.stats()
     names = ("acquired", "contended", "unavailable", "extended", "lost", "released", "held")

@@ -19,8 +19,8 @@ from support.locks import amanager, atake, take
 
 pytestmark = pytest.mark.one_python
 
-TTL = 90_000  # ms
-TTL_SECONDS = TTL / 1000
+TTL_MS = 90_000
+TTL_SECONDS = TTL_MS / 1000
 SOON = 8.0  # seconds: a hang limit; the loss is normally reported within one
 
 
@@ -94,9 +94,9 @@ def test_event_loop_checks_engine_clock_every_second(servers):
         loop.call_at = record
         # Without push messages, the next event is the next attempt.
         adlm = AsyncRedlock([f"{url}?protocol=2" for url in url_list(servers)], 1000, 600)
-        assert await adlm.lock("r", TTL)
+        assert await adlm.lock("r", TTL_MS)
         with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(adlm.lock("r", TTL), 1.5)
+            await asyncio.wait_for(adlm.lock("r", TTL_MS), 1.5)
         assert set_for
         assert max(set_for) <= 1.0
 

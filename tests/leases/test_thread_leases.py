@@ -19,7 +19,7 @@ from redlock import LockContended, MultipleRedlockException, QuorumUnavailable, 
 from redlock._redlock import now
 from support.locks import (
     HANG_TIMEOUT,
-    TTL,
+    TTL_MS,
     TTL_SECONDS,
     assert_refused,
     held,
@@ -114,7 +114,7 @@ def test_lost_wait_times_out(dlm):
 def test_stats_without_init(dlm):
     other = Redlock.__new__(Redlock)
     other.servers, other.quorum, other.retry_count, other.retry_delay = dlm.servers, 2, 1, 0.1
-    other.unlock(other.lock("r", TTL))
+    other.unlock(other.lock("r", TTL_MS))
     assert other.stats().acquired == other.stats().released == 1
 
 
@@ -325,7 +325,7 @@ def test_forked_child_does_not_inherit_lease(servers):
 
 
 def test_ctrl_c_interrupts_acquire(servers):
-    occupy(servers, ttl=3 * TTL)
+    occupy(servers, ttl=3 * TTL_MS)
     with Program(
         """
         dlm = Redlock(sys.argv[1:])

@@ -10,7 +10,7 @@ import pytest
 from redlock import FencingUnavailable, LockContended, LockLost, QuorumUnavailable
 from redlock._core.types import digest
 from redlock.testing import MemoryServers
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, assert_refused, held, is_native, take
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, assert_refused, held, is_native, take
 from support.servers import wait_until
 
 SHORT = 1.5  # seconds
@@ -52,19 +52,19 @@ def all_have(stores, key, name="r"):
 
 
 def test_lock_is_exclusive_until_unlocked(dlm, stores):
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     all_have(stores, lock.key)
     assert assert_refused(dlm, timeout=0).reason == "contended"
     dlm.unlock(lock._replace(key=b"another"))
     assert dlm.locked("r")
-    assert TTL < dlm.extend(lock, 2 * TTL).validity < 2 * TTL
+    assert TTL_MS < dlm.extend(lock, 2 * TTL_MS).validity < 2 * TTL_MS
     dlm.unlock(lock)
     all_have(stores, None)
     stats = dlm.stats()
     assert (stats.acquired, stats.contended, stats.extended, stats.released) == (1, 1, 1, 1)
     calls = []
     dlm.hooks = [calls.append]
-    assert dlm.extend(lock, TTL) is False
+    assert dlm.extend(lock, TTL_MS) is False
     dlm.unlock(lock)
     assert [call.outcome for call in calls] == ["expired", "expired"]
 
@@ -74,7 +74,7 @@ def test_multi_name_lease_is_all_or_nothing(dlm, stores):
         all_have(stores, lease.key, "b")
         assert dlm.status("b").holders[0].digest == digest(lease.key)
         lease.extend(2 * TTL_SECONDS)
-        wait_until(lambda: all(store.pttl(name) > TTL for store in stores for name in "ab"))
+        wait_until(lambda: all(store.pttl(name) > TTL_MS for store in stores for name in "ab"))
         with pytest.raises(LockContended):
             take(dlm, ["b", "c"], ttl=TTL_SECONDS, renew=False, timeout=0)
     for name in "abc":
@@ -86,17 +86,17 @@ def test_extend_does_not_restore_lost_lease(dlm, stores, value, reason):
     lease = take(dlm, "r", ttl=TTL_SECONDS, renew=False)
     all_have(stores, lease.key)
     for store in stores:
-        store.set("r", value, px=TTL) if value else store.delete("r")
+        store.set("r", value, px=TTL_MS) if value else store.delete("r")
     with pytest.raises(LockLost) as caught:
         lease.extend(2 * TTL_SECONDS)
     assert caught.value.reason == reason
-    assert all(store.get("r") == value and store.pttl("r") <= TTL for store in stores)
+    assert all(store.get("r") == value and store.pttl("r") <= TTL_MS for store in stores)
 
 
 def test_only_minority_failure_is_tolerated(dlm, stores, kill, caplog):
     kill(0)
     for _ in range(3):
-        dlm.unlock(dlm.extend(dlm.lock("r", TTL), TTL))
+        dlm.unlock(dlm.extend(dlm.lock("r", TTL_MS), TTL_MS))
     assert caplog.text.count("it cannot grant locks") == 1
     kill(2)
     assert assert_refused(dlm, timeout=0).reason == "unavailable"
@@ -130,13 +130,13 @@ def test_renewed_lease_is_lost_without_majority(dlm, how, stores, kill):
 
 @pytest.mark.timing
 def test_retry_delays_match_redlock_py(dlm, stores):
-    all_have(stores, dlm.lock("r", TTL).key)
+    all_have(stores, dlm.lock("r", TTL_MS).key)
     start = time.monotonic()
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert time.monotonic() - start >= dlm.retry_count * dlm.retry_delay
     for store in stores:
         store.set("r", "another", px=380)  # the last attempt comes after 400 ms
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 def test_mutual_exclusion_between_waiters(dlm):
@@ -172,9 +172,9 @@ def test_custom_lock_value_and_unlock_script(dlm, how, stores, timed):
         # A release that stalls is sent twice, so the untimed script is idempotent.
         command = '"append", KEYS[1]' if timed else '"setrange", KEYS[1], #ARGV[1]'
         dlm.unlock_script = f'return redis.call({command}, " no more")'
-    lock = dlm.lock("own", TTL)
+    lock = dlm.lock("own", TTL_MS)
     all_have(stores, b"mine", "own")
-    dlm.unlock(dlm.extend(lock, TTL))
+    dlm.unlock(dlm.extend(lock, TTL_MS))
     all_have(stores, None if how == "memory" else b"mine no more", "own")
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False) as lease:
         all_have(stores, lease.key)

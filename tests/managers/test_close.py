@@ -14,7 +14,7 @@ import redis
 
 from redlock import AsyncRedlock, Redlock
 from support.clients import CustomClient
-from support.locks import TTL, TTL_SECONDS, amanager, assert_refused, awarm, held, manager, nothing_left, take, warm
+from support.locks import TTL_MS, TTL_SECONDS, amanager, assert_refused, awarm, held, manager, nothing_left, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
 
@@ -61,13 +61,13 @@ def test_connections_stay_open_until_last_close(interface, masters, timed):
 @pytest.mark.timing
 def test_locks_outlive_close(interface, servers):
     dlm = interface.manager(servers)
-    lock, lease = dlm.lock("plain", TTL), take(dlm, "r", ttl=1.5)
+    lock, lease = dlm.lock("plain", TTL_MS), take(dlm, "r", ttl=1.5)
     with lease:
         close(dlm)
         time.sleep(2)
         assert held(servers) == [lease.key] * 3
     disconnected(servers)
-    assert dlm.extend(lock, TTL)
+    assert dlm.extend(lock, TTL_MS)
     dlm.unlock(lock)
     nothing_left(servers)
 
@@ -76,7 +76,7 @@ def test_locks_outlive_close(interface, servers):
 def test_closed_manager_reconnects(interface, servers, method):
     dlm = interface.manager(servers)
     calls = {
-        "lock": lambda: dlm.lock("r", TTL),
+        "lock": lambda: dlm.lock("r", TTL_MS),
         "new mutex": lambda: take(dlm),
         "old mutex": dlm.mutex("r").acquire,
         "old semaphore": dlm.semaphore("r", 2).acquire,
@@ -92,7 +92,7 @@ def test_close_flushes_commands_to_slow_master(interface, servers, make_proxy, i
     dlm = interface.manager([slow, *servers[1:]])
     warm(dlm, servers)
     slow.delay = 0.2
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     if is_released:
         dlm.unlock(lock)
     close(dlm)
@@ -105,7 +105,7 @@ def test_frozen_master_receives_release_after_close(interface, servers):
     dlm = interface.manager(servers)
     warm(dlm, servers)
     servers[0].freeze()
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     close(dlm)
     servers[0].thaw()
     disconnected(servers)
@@ -152,7 +152,7 @@ def test_close_leaves_caller_clients_open(servers, client_class):
 def test_aclose_disconnects_fallback_client(masters):
     async def main():
         async with AsyncRedlock([f"{server.url}?encoding=latin-1"]) as adlm:
-            assert await adlm.lock("r", TTL)
+            assert await adlm.lock("r", TTL_MS)
             clients = list(adlm._redlock_clients.values())  # otherwise garbage collection would disconnect them
             assert clients
         await asyncio.to_thread(disconnected, [server])
@@ -193,7 +193,7 @@ def test_close_frees_max_connections_slot(masters):
     async def main():
         for name in "abcdefgh":
             async with AsyncRedlock([f"{server.url}?max_connections=5"]) as dlm:
-                lock = asyncio.ensure_future(dlm.lock(name, TTL))
+                lock = asyncio.ensure_future(dlm.lock(name, TTL_MS))
                 await asyncio.sleep(0)
                 time.sleep(0.05)  # noqa: ASYNC251 - only the driver, which serves a loop without a slot, can run
                 assert not server.get(name)
@@ -207,7 +207,7 @@ def test_close_disconnects_driver_after_burst(masters):
     (server,) = masters(1)
     dlm = manager([server])
     server.admin.client_pause(100)
-    threads = [threading.Thread(target=dlm.lock, args=(number, TTL)) for number in range(3)]
+    threads = [threading.Thread(target=dlm.lock, args=(number, TTL_MS)) for number in range(3)]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -242,10 +242,10 @@ def test_closing_a_copy_leaves_original_connected(masters, make_proxy, api):
     async def main():
         for name in range(5):
             if api is Redlock:
-                assert dlm.lock(name, TTL)
+                assert dlm.lock(name, TTL_MS)
                 copy.copy(dlm).close()
             else:
-                assert await dlm.lock(name, TTL)
+                assert await dlm.lock(name, TTL_MS)
                 await copy.copy(dlm).aclose()
 
     asyncio.run(main())

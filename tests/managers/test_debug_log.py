@@ -12,7 +12,7 @@ import pytest
 from redlock import Lease, Lock, Redlock
 from redlock._redlock import sync_debug_log
 from support.command import run_cli, urls
-from support.locks import TTL, TTL_SECONDS, take
+from support.locks import TTL_MS, TTL_SECONDS, take
 from support.programs import run
 from support.servers import wait_until
 
@@ -22,13 +22,13 @@ pytestmark = pytest.mark.one_python
 def test_rounds_votes_and_reconnects_are_logged(interface, spawn, caplog):
     server = spawn(password="hunter2")
     dlm = interface.manager([server])
-    assert dlm.lock("before", TTL)
+    assert dlm.lock("before", TTL_MS)
     with caplog.at_level(logging.DEBUG, "redlock"):
         server.restart()
-        lock = dlm.lock("r\n%s", TTL)
+        lock = dlm.lock("r\n%s", TTL_MS)
         assert not dlm.mutex("r\n%s").acquire(blocking=False)
         dlm.unlock(lock)
-    assert dlm.lock("later", TTL)
+    assert dlm.lock("later", TTL_MS)
     for text in ('lock "r\\n%s": round begins', "connected to", "Granted", "Refused", "not acquired", "Released"):
         assert text in caplog.text
     for text in ("before", "later", "hunter2", lock.key.decode()):
@@ -63,12 +63,12 @@ def test_log_backlog_is_bounded_and_keeps_timestamps(masters, caplog, monkeypatc
 
     def acquire_locks(_):
         while names:
-            assert dlm.lock(f"r{names.pop()}", TTL)
+            assert dlm.lock(f"r{names.pop()}", TTL_MS)
         return True
 
     monkeypatch.setattr(caplog.handler, "filters", [acquire_locks])
     caplog.set_level(logging.DEBUG, "redlock")
-    dlm.lock("first", TTL)
+    dlm.lock("first", TTL_MS)
     end = time.time()
     sync_debug_log()
     assert len(caplog.records) < 10_100
@@ -83,7 +83,7 @@ def test_lease_checks_do_not_flush_debug_records(masters, caplog, monkeypatch):
 
     def refill_backlog(record):
         if "round begins" in record.msg:
-            dlm.extend(Lock(0, "absent", b"key"), TTL)
+            dlm.extend(Lock(0, "absent", b"key"), TTL_MS)
         return True
 
     monkeypatch.setattr("redlock._core.registry.CHECK_INTERVAL", 0.05)
@@ -91,7 +91,7 @@ def test_lease_checks_do_not_flush_debug_records(masters, caplog, monkeypatch):
         leases = [stack.enter_context(dlm.mutex(name)) for name in range(100)]
         caplog.set_level(logging.DEBUG, "redlock")
         patch.setattr(caplog.handler, "filters", [refill_backlog])
-        dlm.extend(Lock(0, "absent", b"key"), TTL)
+        dlm.extend(Lock(0, "absent", b"key"), TTL_MS)
         patch.setattr(Lease, "_check_holder", lambda _: records_at_check.append(len(caplog.records)))
         wait_until(lambda: len(records_at_check) >= len(leases))
         first, *_, last = records_at_check[: len(leases)]
@@ -104,7 +104,7 @@ def test_handler_error_does_not_fail_lock(masters, caplog, monkeypatch):
     monkeypatch.setattr("sys.unraisablehook", errors.append)
     monkeypatch.setattr(caplog.handler, "filters", [lambda _: 1 / 0])
     caplog.set_level(logging.DEBUG, "redlock")
-    assert Redlock([masters(1)[0].url]).lock("r", TTL)
+    assert Redlock([masters(1)[0].url]).lock("r", TTL_MS)
     assert errors
 
 

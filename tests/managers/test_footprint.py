@@ -7,7 +7,7 @@ import time
 import pytest
 
 from redlock import Lock
-from support.locks import TTL, nothing_left, occupy, take
+from support.locks import TTL_MS, nothing_left, occupy, take
 from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
@@ -33,7 +33,7 @@ def use_everything(dlm, server, name):
                     assert dlm.status(first)
             else:
                 assert not make(first).acquire(timeout=0.03)
-    dlm.unlock(dlm.extend(dlm.lock(name, TTL), TTL))
+    dlm.unlock(dlm.extend(dlm.lock(name, TTL_MS), TTL_MS))
     assert not any([dlm.locked(f"{name}:a"), dlm.status(f"{name}:b"), dlm.force_release(f"{name}:c")])
     dlm.locks(f"{name}*")
 

@@ -7,7 +7,7 @@ import pytest
 from redlock import LockLost, QuorumUnavailable, Redlock
 from redlock._redlock import READ_LOCK_MARKER
 from redlock.testing import MemoryServers
-from support.locks import TTL, held, manager, nothing_left, occupy, take
+from support.locks import TTL_MS, held, manager, nothing_left, occupy, take
 
 pytestmark = pytest.mark.one_python
 
@@ -66,7 +66,7 @@ def test_other_permits_and_readers_keep_their_locks(managers, lock_type, stuck):
 
 def test_plain_lock_and_min_hold_are_released(managers):
     dlm, operator = managers
-    assert dlm.lock("plain", TTL)
+    assert dlm.lock("plain", TTL_MS)
     with dlm.mutex("r", min_hold=60):
         before_release = holder_of(operator)
     assert not operator.force_release("plain", holder=before_release)
@@ -84,7 +84,7 @@ def test_forced_release_does_not_count_as_released(managers):
     for lease in leases:
         with pytest.raises(LockLost):
             lease.release()
-    operator.unlock(operator.lock("r", TTL))
+    operator.unlock(operator.lock("r", TTL_MS))
     assert operator.stats().released == 1
 
 
@@ -133,7 +133,7 @@ def test_foreign_keys_are_neither_deleted_nor_in_the_way(masters, write):
 def test_orphaned_marker_does_not_stand_for_later_readers(masters):
     (server,) = masters(1)
     dlm = manager([server])
-    server.admin.set("r", READ_LOCK_MARKER, px=TTL)
+    server.admin.set("r", READ_LOCK_MARKER, px=TTL_MS)
     marker = holder_of(dlm)
     assert dlm.force_release("r", holder=marker)
     nothing_left([server])
@@ -143,14 +143,14 @@ def test_orphaned_marker_does_not_stand_for_later_readers(masters):
 
 def test_digest_may_be_pasted():
     dlm = Redlock(MemoryServers())
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     assert dlm.force_release("r", holder=f" \t{holder_of(dlm).digest.upper()}\r\n")
     assert not dlm.locked("r")
 
 
 def test_invalid_holder_releases_nothing(interface):
     dlm = interface.redlock(MemoryServers())
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     status = dlm.status("r")
     digest = status.holders[0].digest
     for holder in ("", " ", "*", digest[:8], f"{digest}0", f"{digest[:-1]}g", "\x1b[2J", lock.key.decode()):

@@ -15,7 +15,7 @@ import redis
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
 from support import programs
-from support.locks import TTL, assert_refused, held, manager, nothing_left, occupy, take, warm
+from support.locks import TTL_MS, assert_refused, held, manager, nothing_left, occupy, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
 from support.topology import Cluster
@@ -103,14 +103,14 @@ def test_forked_child_records_own_pid(servers):
 
 def test_plain_lock_has_unverified_holder(interface, servers):
     dlm = interface.manager(servers)
-    assert len(dlm.lock("r", TTL).key) == 22
+    assert len(dlm.lock("r", TTL_MS).key) == 22
     status = dlm.status("r")
     assert (status.owner, status.since, status.holders[0].state) == (None, None, "unverified")
 
 
 def test_status_requires_possible_majority(interface, servers):
     dlm = interface.manager(servers)
-    servers[0].admin.set("r", "k" * 22, px=TTL)
+    servers[0].admin.set("r", "k" * 22, px=TTL_MS)
     assert dlm.status("r") is None
     assert dlm.locks() == []
     servers[1].kill()
@@ -123,7 +123,7 @@ def test_status_requires_possible_majority(interface, servers):
 
 def test_status_reports_blocking_minority_keys(servers, timed):
     for server, letter in zip(servers, "ab", strict=False):
-        server.admin.set("r", letter * 22, px=TTL)
+        server.admin.set("r", letter * 22, px=TTL_MS)
     dlm = manager(servers)
     assert [dlm.status("r").servers, dlm.locks()[0].servers, dlm.locked("r")] == [1, 1, False]
     if timed:
@@ -161,11 +161,11 @@ def test_status_reports_min_hold(interface, servers, timed):
     "write, found",
     [
         (("HSET", "r", "redisson", 1), "hash"),
-        (("SET", "r", "0f" * 16, "PX", TTL), "string"),
+        (("SET", "r", "0f" * 16, "PX", TTL_MS), "string"),
         pytest.param(("SET", "r", ""), "string", marks=pytest.mark.slow),
-        pytest.param(("SET", "r", "DE89370400440532013000", "PX", TTL), "string", marks=pytest.mark.slow),
+        pytest.param(("SET", "r", "DE89370400440532013000", "PX", TTL_MS), "string", marks=pytest.mark.slow),
         pytest.param(
-            ("SET", "r", '{"data": 1, "lock": "w:redlock/h/1/1798270000000/k"}', "PX", TTL),
+            ("SET", "r", '{"data": 1, "lock": "w:redlock/h/1/1798270000000/k"}', "PX", TTL_MS),
             "string",
             marks=pytest.mark.slow,
         ),
@@ -272,7 +272,7 @@ def test_locks_are_listed_oldest_first(interface, servers):
             pipeline.set(f"cache:{number}", f"value {number}", px=600_000)
         pipeline.rpush("list", 1).execute()
     dlm, counts = interface.manager(servers), []
-    assert dlm.lock("a plain one", TTL)
+    assert dlm.lock("a plain one", TTL_MS)
     leases = [(time.sleep(0.002), hold(dlm, name, fencing=True)) for name in ("z", b"\xff", "a")]
     assert [each.name for each in dlm.locks(on_progress=counts.append)] == ["z", b"\xff", "a", "a plain one"]
     assert counts == sorted(counts)
@@ -288,8 +288,8 @@ def test_locks_are_listed_oldest_first(interface, servers):
 def test_pattern_matches_names_without_prefix(masters, where, pattern, names):
     items = MemoryServers() if where == "memory" else [server.url for server in masters(3)]
     dlm = Redlock(items, prefix="[app*]:")
-    assert all(dlm.lock(name, TTL) for name in ("a", "ab", "a[1]", "b"))
-    assert Redlock(items, prefix="[apple]:").lock("a", TTL)
+    assert all(dlm.lock(name, TTL_MS) for name in ("a", "ab", "a[1]", "b"))
+    assert Redlock(items, prefix="[apple]:").lock("a", TTL_MS)
     assert [each.name for each in dlm.locks(pattern)] == names
 
 
@@ -318,7 +318,7 @@ def test_listing_covers_all_cluster_shards(interface, kind, shards):
             interface.manager([SimpleNamespace(url=cluster.add_nodes(1)[0].url)]),
             [f"r{number}" for number in range(20)],
         )
-        assert all(manager([cluster]).lock(name, TTL) for name in names)
+        assert all(manager([cluster]).lock(name, TTL_MS) for name in names)
         leases = hold_permits(manager([cluster]), "s", 5, [2, 5])
         assert {each.name: len(each.holders) for each in dlm.locks()} == {**dict.fromkeys(names, 1), "s": 2}
         assert len(dlm.status("s").holders) == len(leases)
@@ -329,7 +329,7 @@ def test_listing_covers_all_cluster_shards(interface, kind, shards):
 @pytest.mark.parametrize("permission", ["+getrange", "+get"])
 def test_listing_respects_acl(masters, permission):
     (server,) = masters(1)
-    assert all(manager([server]).lock(name, TTL) for name in ("lock:a", "other"))
+    assert all(manager([server]).lock(name, TTL_MS) for name in ("lock:a", "other"))
     server.admin.execute_command("ACL SETUSER u on >p ~lock:* +set +eval +pttl", permission)
     dlm = Redlock([f"redis://u:p@{server.host}:{server.port}"])
     assert dlm.status("lock:a")

@@ -14,7 +14,7 @@ import redis.asyncio
 
 from redlock import AsyncRedlock, Redlock
 from support.clients import needs_option
-from support.locks import TTL, nothing_left
+from support.locks import TTL_MS, nothing_left
 from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
@@ -58,7 +58,7 @@ def in_threads(count, work):
         list(pool.map(work, range(count)))
 
 
-def lock_often(dlm, prefix="r", ttl=TTL):
+def lock_often(dlm, prefix="r", ttl=TTL_MS):
     def work(number):
         for _ in range(5):
             dlm.unlock(dlm.lock(f"{prefix}{number}", ttl))
@@ -122,7 +122,7 @@ def test_limit_is_shared_with_credential_provider(proxy):
     client = redis.Redis(proxy.host, proxy.port, max_connections=4, credential_provider=provider)
     managers = [Redlock([client], 1) for _ in range(16)]
     with at_most(4, proxy):
-        in_threads(16, lambda number: managers[number].unlock(managers[number].lock(f"r{number}", TTL)))
+        in_threads(16, lambda number: managers[number].unlock(managers[number].lock(f"r{number}", TTL_MS)))
 
 
 @pytest.mark.slow
@@ -158,7 +158,7 @@ def test_abandoned_grant_on_shared_connection_is_released(proxy, end):
     adlm, loop = AsyncRedlock([f"{proxy.url}?max_connections=1"]), asyncio.new_event_loop()
     loop.run_until_complete(adlm.locked("r"))
     proxy.delay, sent = 0.2, proxy.sent
-    task = loop.create_task(adlm.lock("r", TTL))
+    task = loop.create_task(adlm.lock("r", TTL_MS))
     loop.run_until_complete(asyncio.sleep(0.05))
     wait_until(lambda: proxy.sent > sent)
     if end == "cancel":
@@ -173,10 +173,10 @@ def test_abandoned_grant_on_shared_connection_is_released(proxy, end):
 def test_release_with_waiter_needs_no_new_connection(spawn):
     server = spawn()
     dlm = Redlock([server.url], retry_count=5)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     server.admin.config_set("maxclients", server.info("connected_clients"))
     with ThreadPoolExecutor() as pool:
-        pool.submit(dlm.lock, "r", TTL)
+        pool.submit(dlm.lock, "r", TTL_MS)
         wait_until(lambda: dlm.stats().waiting)
         dlm.unlock(lock)
         assert server.get("r") != lock.key

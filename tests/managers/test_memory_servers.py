@@ -24,7 +24,7 @@ from redlock import (
 )
 from redlock._redlock import EXTEND_SCRIPT
 from redlock.testing import MemoryServer, MemoryServers
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, atake, take
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, atake, take
 from support.loops import run
 from support.servers import wait_until
 
@@ -68,17 +68,17 @@ def lease_of(result):
 def test_memory_servers_reply_like_real_servers(clients):
     client = clients[0]
     release, extend = Redlock.unlock_script, EXTEND_SCRIPT
-    assert client.set("r", b"key", nx=True, px=TTL) is True
-    assert client.set(b"r", "another", nx=True, px=TTL) is None
+    assert client.set("r", b"key", nx=True, px=TTL_MS) is True
+    assert client.set(b"r", "another", nx=True, px=TTL_MS) is None
     assert client.get("r") == b"key"
-    assert TTL - 5000 < client.pttl("r") <= TTL
-    assert client.eval(extend, 1, "r", "another", 2 * TTL) == b"key"
-    assert client.eval(extend, 1, "r", "key", 2 * TTL) == b"key"
-    assert TTL < client.pttl("r") <= 2 * TTL
+    assert TTL_MS - 5000 < client.pttl("r") <= TTL_MS
+    assert client.eval(extend, 1, "r", "another", 2 * TTL_MS) == b"key"
+    assert client.eval(extend, 1, "r", "key", 2 * TTL_MS) == b"key"
+    assert TTL_MS < client.pttl("r") <= 2 * TTL_MS
     assert client.eval(release, 1, "r", "another") == 0
     assert client.eval(release, 1, "r", "key") == 1
     assert client.eval(release, 1, "r", "key") == 0
-    assert client.eval(extend, 1, "r", "key", TTL) is None
+    assert client.eval(extend, 1, "r", "key", TTL_MS) is None
     assert (client.get("r"), client.pttl("r")) == (None, -2)
     assert client.set(7, 1.5) is True
     assert (client.get("7"), client.pttl("7")) == (b"1.5", -1)
@@ -91,9 +91,9 @@ def test_keys_expire_in_real_time(clients, timed):
     client = clients[0]
     client.set("r", "key", px=50)
     if timed:
-        assert client.set("r", "another", nx=True, px=TTL) is None
+        assert client.set("r", "another", nx=True, px=TTL_MS) is None
     wait_until(lambda: client.get("r") is None)
-    assert client.set("r", "another", nx=True, px=TTL) is True
+    assert client.set("r", "another", nx=True, px=TTL_MS) is True
 
 
 # -- time --------------------------------------------------------------------------------------------------------------
@@ -183,7 +183,7 @@ def test_holder_is_notified_of_loss(redlock_servers, manager, how, result, lease
         redlock_servers.lose("r")
     else:
         for server in redlock_servers:
-            server.set("r", "another", px=TTL)
+            server.set("r", "another", px=TTL_MS)
         redlock_servers.advance(0)
     with pytest.raises(LockLost) as caught:
         lease.ensure()
@@ -195,9 +195,9 @@ def test_holder_is_notified_of_loss(redlock_servers, manager, how, result, lease
 
 def test_lose_applies_to_prefixed_lock(redlock_servers, manager, result):
     dlm = manager(redlock_servers, 1, prefix="app:")
-    assert result(dlm.lock("r", TTL))
+    assert result(dlm.lock("r", TTL_MS))
     redlock_servers.lose("r")
-    assert result(dlm.lock("r", TTL))
+    assert result(dlm.lock("r", TTL_MS))
 
 
 @pytest.mark.parametrize(
@@ -231,7 +231,7 @@ def test_waits_can_be_skipped(redlock_servers, manager, result, lease_of):
     dlm = manager(redlock_servers)
     lease_of(dlm, "r", ttl=60, renew=False)
     start = time.monotonic()
-    assert result(dlm.lock("r", TTL)) is False
+    assert result(dlm.lock("r", TTL_MS)) is False
     with pytest.raises(LockContended) as caught:
         lease_of(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=40)
     assert caught.value.reason == "timeout"
@@ -262,16 +262,16 @@ def test_waiter_acquires_after_release(redlock_servers):
 def test_minority_failure_is_tolerated(redlock_servers, manager, result, lease_of):
     dlm = manager(redlock_servers, 1)
     redlock_servers[1].fail()
-    assert result(dlm.lock("r", TTL))
+    assert result(dlm.lock("r", TTL_MS))
     redlock_servers[2].fail(redis.TimeoutError("too slow"))
-    assert result(dlm.lock("s", TTL)) is False
+    assert result(dlm.lock("s", TTL_MS)) is False
     with pytest.raises(QuorumUnavailable) as caught:
         lease_of(dlm, "s", ttl=TTL_SECONDS, renew=False, timeout=0)
     assert caught.value.failed == [("memory-2", "connection refused"), ("memory-3", "too slow")]
     for server in redlock_servers:
         server.recover()
-    assert result(dlm.lock("r", TTL)) is False
-    assert result(dlm.lock("s", TTL))
+    assert result(dlm.lock("r", TTL_MS)) is False
+    assert result(dlm.lock("s", TTL_MS))
 
 
 def test_fencing_tokens_increase(redlock_servers, manager, result, lease_of):
@@ -295,7 +295,7 @@ def test_fencing_tokens_increase(redlock_servers, manager, result, lease_of):
 
 def test_guard_settings_are_accepted(redlock_servers, manager, result):
     dlm = manager(redlock_servers, restart_guard=True, min_replicas=1)
-    assert result(dlm.lock("r", TTL))
+    assert result(dlm.lock("r", TTL_MS))
     assert [server.name for server in dlm.stats().servers] == ["memory-1", "memory-2", "memory-3"]
 
 
@@ -306,7 +306,7 @@ def test_unknown_script_is_rejected(redlock_servers):
 
 def test_fencing_is_unavailable_across_server_lists():
     dlm = Redlock([MemoryServers(1)[0], MemoryServers(1)[0]])
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     with pytest.raises(FencingUnavailable):
         take(dlm, "s", ttl=TTL_SECONDS, renew=False, fencing=True)
 
@@ -322,7 +322,7 @@ def test_fakeredis_is_accepted(manager, result, lease_of):
     result(lease.extend())
     result(lease.release())
     assert not lease.lost
-    assert result(dlm.lock("r", TTL))
+    assert result(dlm.lock("r", TTL_MS))
 
 
 # -- the plugin --------------------------------------------------------------------------------------------------------
@@ -384,7 +384,7 @@ def test_expired_keys_are_freed(lock):
     server.set("kept", "value")
     for number in range(200):
         if lock == "plain":
-            assert dlm.lock(number, TTL)
+            assert dlm.lock(number, TTL_MS)
         elif lock == "fenced":
             take(dlm, number, fencing=True).release()
         else:

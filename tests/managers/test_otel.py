@@ -23,7 +23,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from redlock import CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock, otel
 from support import loops, programs
 from support.clients import also_through_delegates
-from support.locks import TTL, TTL_SECONDS, amanager, atake, flush, held, manager, nothing_left, take, warm
+from support.locks import TTL_MS, TTL_SECONDS, amanager, atake, flush, held, manager, nothing_left, take, warm
 from support.scripted import NIL
 from support.servers import wait_until
 
@@ -93,7 +93,7 @@ def test_span_records_attempts(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     dlm = manager([server], retry_count=3, retry_delay=0.001)
     collected = Collected(dlm)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     (refused,) = collected.spans()
     assert refused.attributes["redlock.attempts"] == len(server.named("SET")) == 3
 
@@ -102,7 +102,7 @@ def test_span_and_hook_record_queue_position(servers, dlm):
     calls, collected = [], Collected(dlm)
     dlm.hooks = [*dlm.hooks, calls.append]
     other = manager(servers)
-    lock = other.lock("r", TTL)
+    lock = other.lock("r", TTL_MS)
     with ThreadPoolExecutor(1) as waiting:
         lease = waiting.submit(lambda: take(dlm, "r", ttl=TTL_SECONDS, renew=False))
         wait_until(lambda: other.status("r").waiting)
@@ -117,7 +117,7 @@ def test_gauge_counts_held_leases(dlm):
     before = collected.metrics()
     assert before["redlock.held",] == 0
     with dlm.mutex("r", ttl=TTL_SECONDS, renew=False), dlm.mutex("s", ttl=TTL_SECONDS, renew=False):
-        assert dlm.lock("r", TTL) is False
+        assert dlm.lock("r", TTL_MS) is False
         assert collected.metrics()["redlock.held",] == 2
     after = collected.metrics()
     assert after["redlock.held",] == after["redlock.lost",] == 0
@@ -140,7 +140,7 @@ def test_metrics_include_garbage_collected_managers(servers):
     first, second = manager(servers), manager(servers)
     collected = Collected(first, second)
     leases = [take(second, f"r{number}", ttl=TTL_SECONDS, renew=False) for number in range(5)]
-    assert first.lock("s", TTL)
+    assert first.lock("s", TTL_MS)
     before = collected.metrics()
     assert (before["redlock.held",], before["redlock.calls", "acquired"]) == (5, 6)
     del first
@@ -154,14 +154,14 @@ def test_failed_span_has_error_type(masters):
     (server,) = masters(1)
     dlm = manager([server], retry_count=1)
     collected = Collected(dlm)
-    assert dlm.lock("r", TTL)
-    assert not dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
+    assert not dlm.lock("r", TTL_MS)
     server.kill()
-    assert not dlm.lock("r", TTL)
+    assert not dlm.lock("r", TTL_MS)
     for error in (KeyError, subprocess.SubprocessError):
         dlm.get_unique_id = Mock(side_effect=error)
         with pytest.raises(error):
-            dlm.lock("r", TTL)
+            dlm.lock("r", TTL_MS)
     types = [span.attributes.get("error.type") for span in collected.spans()]
     assert types == [None, "contended", "unavailable", "KeyError", "subprocess.SubprocessError"]
     assert [span.status.is_ok for span in collected.spans()] == [True, False, False, False, False]
@@ -171,7 +171,7 @@ def test_failing_gauge_counts_each_server_once(servers):
     first, second = manager(servers), amanager(servers)
     collected = Collected(first, second)
     servers[0].kill()
-    assert first.lock("r", TTL)
+    assert first.lock("r", TTL_MS)
     wait_until(lambda: first.stats().servers[0].failure)
     assert collected.metrics()["redlock.failing",] == 1
 
@@ -287,9 +287,9 @@ def test_histograms_record_waits_by_outcome_and_holds(masters, interface):
         assert not dlm.mutex("r").acquire(blocking=False)
         assert not dlm.mutex("r").acquire(timeout=0.05)
     elapsed = time.monotonic() - started
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     server.kill()
-    assert not dlm.lock("r", TTL)
+    assert not dlm.lock("r", TTL_MS)
 
     outcomes = {(WAIT, "acquired"): 2, (WAIT, "contended"): 1, (WAIT, "timeout"): 1, (WAIT, "unavailable"): 1}
     assert collected.durations() == {**outcomes, (HOLD,): 1}
@@ -368,8 +368,8 @@ def test_each_manager_is_timed_once_with_its_latest_group(servers):
     collected = Collected(first, second)
     otel.instrument(second, meter_provider=collected.meters, group=str.upper)
     elsewhere = Collected(second)
-    assert first.lock("r", TTL)
-    assert second.lock("s", TTL)
+    assert first.lock("r", TTL_MS)
+    assert second.lock("s", TTL_MS)
     assert collected.durations() == {(WAIT, "acquired"): 1, (WAIT, "S", "acquired"): 1}
     assert elsewhere.durations() == {(WAIT, "acquired"): 1}
 
@@ -399,7 +399,7 @@ def test_opentelemetry_without_bucket_advice_works(dlm, monkeypatch, caplog):
 
     monkeypatch.setattr(Meter, "create_histogram", create_as_before_1_30)
     collected = Collected(dlm)
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     assert collected.durations() == {(WAIT, "acquired"): 1}
     assert caplog.text.count("upgrade opentelemetry") == 1
 
@@ -456,15 +456,15 @@ def test_span_processor_error_leaves_no_plain_lock(servers, moment, make):
 
     async def main():
         with pytest.raises(KeyboardInterrupt):
-            await watched.lock("r", TTL)
-        held = await plain.lock("r", TTL)
+            await watched.lock("r", TTL_MS)
+        held = await plain.lock("r", TTL_MS)
         with pytest.raises(KeyboardInterrupt):
             await watched.unlock(held)
 
     def call():
         with pytest.raises(KeyboardInterrupt):
-            watched.lock("r", TTL)
-        held = plain.lock("r", TTL)
+            watched.lock("r", TTL_MS)
+        held = plain.lock("r", TTL_MS)
         with pytest.raises(KeyboardInterrupt):
             watched.unlock(held)
 
@@ -489,18 +489,18 @@ def test_hook_is_called_for_every_operation(masters, make):
     dlm.hooks = [lambda _: None, hook]
 
     async def main():
-        lock = await dlm.lock("r", TTL)
+        lock = await dlm.lock("r", TTL_MS)
         assert not await dlm.mutex("r", ttl=TTL_SECONDS).acquire(blocking=False)
-        await dlm.extend(lock, TTL + 1)
+        await dlm.extend(lock, TTL_MS + 1)
         await dlm.unlock(lock)
         await dlm.unlock(lock)
         async with dlm.mutex(["r", "s"], ttl=TTL_SECONDS, renew=False) as lease:
             await lease.extend()
 
     def call():
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         assert not dlm.mutex("r", ttl=TTL_SECONDS).acquire(blocking=False)
-        dlm.extend(lock, TTL + 1)
+        dlm.extend(lock, TTL_MS + 1)
         dlm.unlock(lock)
         dlm.unlock(lock)
         with dlm.mutex(["r", "s"], ttl=TTL_SECONDS, renew=False) as lease:
@@ -510,7 +510,7 @@ def test_hook_is_called_for_every_operation(masters, make):
     assert seen == [
         ("acquire", "r", TTL_SECONDS, "acquired", True),
         ("acquire", "r", TTL_SECONDS, "contended", True),
-        ("extend", "r", (TTL + 1) / 1000, "extended", False),
+        ("extend", "r", (TTL_MS + 1) / 1000, "extended", False),
         ("release", "r", None, "released", False),
         ("release", "r", None, "expired", False),
         ("acquire", "r", "s", TTL_SECONDS, "acquired", True),
@@ -559,7 +559,7 @@ LOCKS = {
 def test_only_release_of_lease_has_held_for(masters, interface, lock):
     dlm, seen = interface.manager(masters(1)), []
     dlm.hooks = [lambda call: seen.append(call.held_for)]
-    dlm.unlock(dlm.lock("plain", TTL))
+    dlm.unlock(dlm.lock("plain", TTL_MS))
     started = time.monotonic()
     with LOCKS[lock](dlm) as lease:
         time.sleep(0.01)
@@ -625,11 +625,11 @@ def test_call_fails_if_lock_expires_during_hook(servers, interface, delegates):
     def slow(call):
         yield
         for server in servers:
-            server.admin.pexpire("r", TTL)  # so that only a release removes the key
+            server.admin.pexpire("r", TTL_MS)  # so that only a release removes the key
         time.sleep(0.11)
 
     dlm = interface.manager(servers, delegates=delegates)
-    lock = dlm.lock("a", TTL)
+    lock = dlm.lock("a", TTL_MS)
     dlm.hooks = [slow]
     assert dlm.lock("r", 100) is False
     wait_until(lambda: not any(held(servers)))
@@ -646,7 +646,7 @@ def test_release_hook_error_leaves_no_lock(servers, interface, delegates):
 
     dlm = interface.manager(servers, delegates=delegates)
     dlm.hooks = [hook]  # a lease keeps the hooks it was acquired with
-    lock = dlm.lock("a", TTL)
+    lock = dlm.lock("a", TTL_MS)
     lease = take(dlm, "b", ttl=TTL_SECONDS, renew=False)
     kept = take(dlm, "c", ttl=TTL_SECONDS)
     for release in (lambda: dlm.unlock(lock), lease.release, kept.release):
@@ -658,7 +658,7 @@ def test_release_hook_error_leaves_no_lock(servers, interface, delegates):
 def test_class_hooks_apply_to_all_managers(servers, monkeypatch):
     seen = []
     monkeypatch.setattr(Redlock, "hooks", [seen.append])
-    manager(servers).lock("r", TTL)
+    manager(servers).lock("r", TTL_MS)
     assert [call.outcome for call in seen] == ["acquired"]
 
 
@@ -667,7 +667,7 @@ def test_hook_cannot_suppress_exception(masters, interface):
     dlm.hooks = [lambda _: contextlib.suppress(ZeroDivisionError)]
     dlm.get_unique_id = lambda: 1 / 0
     with pytest.raises(ZeroDivisionError):
-        dlm.lock("r", TTL)
+        dlm.lock("r", TTL_MS)
 
 
 @pytest.mark.parametrize("body_error", [None, KeyError])

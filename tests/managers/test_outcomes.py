@@ -8,7 +8,7 @@ import pytest
 
 from redlock import CannotObtainLock, Lock, LockContended, QuorumUnavailable
 from support.clients import also_through_delegates
-from support.locks import TTL, TTL_SECONDS, held, nothing_left, occupy, take
+from support.locks import TTL_MS, TTL_SECONDS, held, nothing_left, occupy, take
 from support.scripted import DelayedReply
 from support.servers import wait_until
 
@@ -32,11 +32,11 @@ def summary(call):
 def test_successful_lock_is_reported_and_counted(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
     seen = watch(dlm)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert summary(seen[-1]) == ("acquired", [])
     assert isinstance(lock, Lock)
     assert lock.resource == "r"
-    assert 0 < lock.validity < TTL
+    assert 0 < lock.validity < TTL_MS
     assert held(servers).count(lock.key) >= 2
     dlm.unlock(lock)
     assert (dlm.stats().acquired, dlm.stats().released) == (1, 1)
@@ -66,11 +66,11 @@ def test_lock_retries_until_free(interface, delegates, servers):
 
     dlm = interface.manager(servers, delegates=delegates)
     dlm.retry_count, dlm.retry_delay = 2, 0.001
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     for server in servers:
         server.admin.pexpire("r", 200)
     dlm.retry_count, dlm.retry_delay = math.inf, 0.01
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 @also_through_delegates
@@ -88,7 +88,7 @@ def test_outage_reports_failed_servers(interface, delegates, servers):
     assert [server for server, _ in error.servers] == names(servers)
     assert set(error.failed) < set(error.servers)
     dlm.unlock(lock)
-    assert dlm.extend(lock, TTL) is False
+    assert dlm.extend(lock, TTL_MS) is False
     assert [call.outcome for call in seen] == ["unavailable"] * 3
     for each in (error, *seen):
         assert [server for server, _ in each.failed] == names(servers)[:2]
@@ -103,9 +103,9 @@ def test_calls_tolerate_minority_failure(interface, delegates, servers):
 
     dlm = interface.manager(servers, delegates=delegates)
     seen = watch(dlm)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     wait_until(lambda: held(servers[1:]) == [lock.key] * 2)
-    assert dlm.extend(lock, TTL)
+    assert dlm.extend(lock, TTL_MS)
     dlm.unlock(lock)
     assert [call.outcome for call in seen] == ["acquired", "extended", "released"]
     # The lock was never sent to this server, but only the engine knows that.
@@ -126,7 +126,7 @@ def test_grant_after_ttl_is_reported(interface, scripted):
 def test_unlock_reports_whether_the_lock_was_held(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
     dlm.locked("r")  # connects to all servers
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     wait_until(lambda: held(servers) == [lock.key] * 3)
     seen = watch(dlm)
     dlm.unlock(lock._replace(key=b"wrong"))
@@ -140,7 +140,7 @@ def test_unlock_reports_whether_the_lock_was_held(interface, delegates, servers)
 
 @also_through_delegates
 def test_unlock_of_minority_lock_succeeds(interface, delegates, servers):
-    servers[0].admin.set("r", "key", px=TTL)
+    servers[0].admin.set("r", "key", px=TTL_MS)
     servers[2].kill()  # the other two are now the majority, so the release waits for both
 
     dlm = interface.manager(servers, delegates=delegates)
@@ -153,20 +153,20 @@ def test_unlock_of_minority_lock_succeeds(interface, delegates, servers):
 @also_through_delegates
 def test_extend_returns_new_validity(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
-    lock = dlm.lock("r", TTL)
-    longer = dlm.extend(lock, 2 * TTL)
-    assert TTL < longer.validity < 2 * TTL
+    lock = dlm.lock("r", TTL_MS)
+    longer = dlm.extend(lock, 2 * TTL_MS)
+    assert TTL_MS < longer.validity < 2 * TTL_MS
     assert (longer.resource, longer.key) == ("r", lock.key)
-    wait_until(lambda: sum(server.admin.pttl("r") > TTL for server in servers) >= 2)
+    wait_until(lambda: sum(server.admin.pttl("r") > TTL_MS for server in servers) >= 2)
 
 
 @also_through_delegates
 def test_extend_reports_expiry_or_takeover(interface, delegates, servers):
     dlm = interface.manager(servers, delegates=delegates)
     seen = watch(dlm)
-    assert dlm.extend(Lock(0, "r", b"key"), TTL) is False
+    assert dlm.extend(Lock(0, "r", b"key"), TTL_MS) is False
     occupy(servers)
-    assert dlm.extend(Lock(0, "r", b"key"), TTL) is False
+    assert dlm.extend(Lock(0, "r", b"key"), TTL_MS) is False
     assert list(map(summary, seen)) == [("expired", []), ("taken over", [])]
     assert held(servers) == [b"another"] * 3
 
@@ -174,8 +174,8 @@ def test_extend_reports_expiry_or_takeover(interface, delegates, servers):
 @pytest.mark.parametrize(
     "call, error, text",
     [
-        (lambda dlm, lease: dlm.lock(None, TTL), TypeError, "resource must be"),
-        (lambda dlm, lease: dlm.lock(["a", "b"], TTL), TypeError, "resource must be"),
+        (lambda dlm, lease: dlm.lock(None, TTL_MS), TypeError, "resource must be"),
+        (lambda dlm, lease: dlm.lock(["a", "b"], TTL_MS), TypeError, "resource must be"),
         (lambda dlm, lease: dlm.lock("r", 100.0), ValueError, "not an integer"),
         (lambda dlm, lease: dlm.lock("r", "1"), TypeError, "ttl must be"),
         (lambda dlm, lease: dlm.mutex(None), TypeError, "name must be"),
@@ -186,9 +186,9 @@ def test_extend_reports_expiry_or_takeover(interface, delegates, servers):
         (lambda dlm, lease: dlm.unlock(False), AttributeError, "resource"),
         (lambda dlm, lease: dlm.extend(Lock(0, "r", None), 1000), TypeError, "key must be"),
         (lambda dlm, lease: dlm.unlock(lease), AttributeError, "resource"),
-        (lambda dlm, lease: dlm.extend(False, TTL), AttributeError, "resource"),
+        (lambda dlm, lease: dlm.extend(False, TTL_MS), AttributeError, "resource"),
         (lambda dlm, lease: dlm.extend(Lock(0, "r", b"key"), 2), ValueError, "validity"),
-        (lambda dlm, lease: dlm.extend(lease, TTL), AttributeError, "resource"),
+        (lambda dlm, lease: dlm.extend(lease, TTL_MS), AttributeError, "resource"),
     ],
 )
 @also_through_delegates

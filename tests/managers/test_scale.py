@@ -18,8 +18,8 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
 
-TTL = 60_000  # ms: longer than these tests take on a slow machine
-TTL_SECONDS = TTL / 1000
+TTL_MS = 60_000  # longer than these tests take on a slow machine
+TTL_SECONDS = TTL_MS / 1000
 
 
 @pytest.mark.timing
@@ -64,7 +64,7 @@ def test_concurrent_task_unlocks_are_counted(masters):
     adlm = AsyncRedlock([server.url for server in masters(1)])
 
     async def main():
-        locks = [await adlm.lock(number, TTL) for number in range(10)]
+        locks = [await adlm.lock(number, TTL_MS) for number in range(10)]
         await asyncio.gather(*map(adlm.unlock, locks))
 
     asyncio.run(main())
@@ -73,7 +73,7 @@ def test_concurrent_task_unlocks_are_counted(masters):
 
 def test_concurrent_thread_unlocks_are_counted(masters):
     dlm = Redlock([server.url for server in masters(1)])
-    first, second = dlm.lock("first", TTL), dlm.lock("second", TTL)
+    first, second = dlm.lock("first", TTL_MS), dlm.lock("second", TTL_MS)
     with ThreadPoolExecutor(1) as other:
         # The other thread unlocks while this one is in its call.
         dlm.hooks = [lambda call: other.submit(dlm.unlock, second).result() if "first" in call.names else None]

@@ -15,7 +15,7 @@ import redis
 
 from redlock import AsyncRedlock, Redlock
 from redlock._redlock import close_unused
-from support.locks import HANG_TIMEOUT, TTL, held, manager, warm
+from support.locks import HANG_TIMEOUT, TTL_MS, held, manager, warm
 from support.servers import wait_until
 
 
@@ -25,7 +25,7 @@ def ids(servers):
 
 
 def lock_and_unlock(dlm, resource="r"):
-    lock = dlm.lock(resource, TTL)
+    lock = dlm.lock(resource, TTL_MS)
     assert lock
     dlm.unlock(lock)
 
@@ -66,7 +66,7 @@ def test_connections_are_shared_across_item_types(three, make, timed):
 def test_outage_is_logged_once_for_all_managers(masters, caplog):
     servers = masters(1)
     servers[0].kill()
-    assert [manager(servers, 1).lock("r", TTL) for _ in range(3)] == [False] * 3
+    assert [manager(servers, 1).lock("r", TTL_MS) for _ in range(3)] == [False] * 3
     assert caplog.text.count("it cannot grant locks") == 1
 
 
@@ -82,7 +82,7 @@ def test_different_settings_use_separate_connections(three, options):
 def test_unverified_tls_connection_is_not_shared(masters, make_tls_proxy, authority):
     url = make_tls_proxy(masters(1)[0], authority.server).url
     lock_and_unlock(Redlock([f"{url}?ssl_cert_reqs=none"]))
-    assert Redlock([url], 1).lock("r", TTL) is False, "the system does not trust the test CA"
+    assert Redlock([url], 1).lock("r", TTL_MS) is False, "the system does not trust the test CA"
 
 
 def test_connections_are_not_shared_between_users(three):
@@ -95,7 +95,7 @@ def test_connections_are_not_shared_between_users(three):
     warm(Redlock(urls), servers)
     wait_until(lambda: all(len(each) == 2 for each in ids(servers)))
     wrong = Redlock([url.replace("secret", "guessed") for url in urls], 1)
-    assert wrong.lock("r", TTL) is False
+    assert wrong.lock("r", TTL_MS) is False
     assert first == [each[:1] for each in ids(servers)]
 
 
@@ -104,7 +104,7 @@ def test_master_failure_is_shared_between_managers(masters):
     one, other = manager(servers), manager(servers)
     warm(one, servers)
     servers[0].kill()
-    assert one.lock("r", TTL) is False
+    assert one.lock("r", TTL_MS) is False
     failure = one.stats().servers[0].failure
     assert "cannot connect" in failure
     assert [dlm.stats().servers[0].failure for dlm in (other, manager(servers))] == [failure, failure]
@@ -187,7 +187,7 @@ def test_patched_client_method_is_called(three):
     servers, _ = three
     dlm = manager(servers)
     dlm.servers[1].set = mock.Mock(return_value=True)
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     dlm.servers[1].set.assert_called_once()
     for client in dlm.servers:
         client.close()
@@ -200,13 +200,13 @@ def test_patched_redis_class_is_used_for_cached_url(three):
     assert dlm.servers == [fake.from_url.return_value] * 3
     with mock.patch.object(redis.Redis, "from_url", return_value=fake):
         dlm = manager(servers)
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     assert (dlm.servers, fake.set.called) == ([fake] * 3, True)
 
 
 def test_lock_can_be_released_by_another_manager(three):
     servers, _ = three
-    lock = manager(servers).lock("r", TTL)
+    lock = manager(servers).lock("r", TTL_MS)
     manager(servers).unlock(lock)
     wait_until(lambda: held(servers) == [None] * 3)
 
@@ -215,13 +215,13 @@ def test_servers_can_be_replaced_and_restored(three):
     servers, _ = three
     dlm, fakes = manager(servers), [mock.Mock(), mock.Mock(), mock.Mock()]
     with mock.patch.object(dlm, "servers", fakes):
-        assert dlm.lock("r", TTL)
+        assert dlm.lock("r", TTL_MS)
     assert fakes[0].set.called
     lock_and_unlock(dlm)
     dlm.servers = fakes
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     del dlm.servers
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     wait_until(lambda: held(servers) == [lock.key] * 3)
     dlm.unlock(lock)
 
@@ -245,7 +245,7 @@ def test_reinitialized_manager_uses_new_masters(three, spawn):
     assert len(dlm.servers) == 3
     dlm.__init__([spawn().url])
     assert (len(dlm.servers), dlm.quorum) == (1, 1)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert (held(servers), dlm.servers[0].get("r")) == ([None] * 3, lock.key)
     dlm.servers[0].close()
 
@@ -303,8 +303,8 @@ def test_equal_credential_providers_do_not_share_connections(masters):
         )
 
     right = login("right")
-    wait_until(lambda: right.lock("r", TTL))
-    assert login("wrong").lock("other", TTL) is False
+    wait_until(lambda: right.lock("r", TTL_MS))
+    assert login("wrong").lock("other", TTL_MS) is False
 
 
 def test_custom_client_manager_logs_outage_separately(masters, caplog):
@@ -314,9 +314,9 @@ def test_custom_client_manager_logs_outage_separately(masters, caplog):
     alone = manager(servers[:1])
     lock_and_unlock(mixed)
     servers[0].kill()
-    mixed.lock("r", TTL)
+    mixed.lock("r", TTL_MS)
     caplog.clear()
-    assert alone.lock("r", TTL) is False
+    assert alone.lock("r", TTL_MS) is False
     assert "it cannot grant locks" in caplog.text
 
 
@@ -327,7 +327,7 @@ def test_event_loop_keeps_few_unused_connections(masters):
     async def main():
         for number in range(30):
             adlm = AsyncRedlock([f"{server.url}?client_name=tenant{number}"])
-            assert await adlm.unlock(await adlm.lock("r", TTL)) is None
+            assert await adlm.unlock(await adlm.lock("r", TTL_MS)) is None
             del adlm
         await asyncio.get_running_loop().run_in_executor(None, wait_until, lambda: len(server.connections()) <= 9)
 
@@ -351,7 +351,7 @@ def test_manager_deletion_during_slow_authentication(masters, make_proxy):
         dlm = Redlock([{"host": each.host, "port": each.port, "credential_provider": Slow()} for each in proxies], 1)
         proxies[0].delay = 0.2
         for number in range(3):
-            if lock := dlm.lock(f"r{number}", TTL):
+            if lock := dlm.lock(f"r{number}", TTL_MS):
                 dlm.unlock(lock)
         del dlm, lock
         proxies[0].delay = 0.0
@@ -365,7 +365,7 @@ def test_unreleased_locks_share_high_latency_connections(servers, make_proxy, in
     before = len(servers[1].connections())
     end = time.monotonic() + 4
     while time.monotonic() < end:
-        locks.append(dlm.lock(f"r{len(locks)}", 10 * TTL))
+        locks.append(dlm.lock(f"r{len(locks)}", 10 * TTL_MS))
         time.sleep(0.002)
     assert len(servers[1].connections()) - before <= 5  # four sessions, and that of the driver
     for lock in reversed(locks):

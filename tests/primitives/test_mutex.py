@@ -16,7 +16,7 @@ import redlock
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core.registry import Registry
 from redlock.testing import MemoryServers
-from support.locks import HANG_TIMEOUT, TTL, manager, nothing_left, occupy, with_long_timeout
+from support.locks import HANG_TIMEOUT, TTL_MS, manager, nothing_left, occupy, with_long_timeout
 from support.programs import run
 from support.scripted import NIL, DelayedReply
 from support.servers import wait_until
@@ -228,7 +228,7 @@ def test_single_attempt_on_held_lock_takes_one_round(interface, servers):
 SINGLE_ATTEMPTS = {
     "blocking=False": lambda dlm: dlm.mutex("r").acquire(blocking=False),
     "timeout=0": lambda dlm: dlm.rwlock("r").write.acquire(timeout=0),
-    "lock": lambda dlm: dlm.lock("r", 100 * TTL),
+    "lock": lambda dlm: dlm.lock("r", 100 * TTL_MS),
 }
 
 

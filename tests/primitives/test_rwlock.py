@@ -23,7 +23,7 @@ from redlock._core import reads
 from redlock._redlock import READ_LOCK_MARKER, READ_LOCK_SCRIPT
 from redlock.testing import MemoryServers
 from support.clients import CustomClient
-from support.locks import HANG_TIMEOUT, TTL, amanager, held, manager, nothing_left, occupy, take, warm
+from support.locks import HANG_TIMEOUT, TTL_MS, amanager, held, manager, nothing_left, occupy, take, warm
 from support.loops import run
 from support.programs import Program
 from support.servers import wait_until
@@ -94,7 +94,7 @@ def test_readers_share_lock_and_exclude_writers(interface, servers):
         assert first.key != second.key
         assert not can_write(other)
         assert not other.mutex("r").acquire(blocking=False)
-        assert other.lock("r", TTL) is False
+        assert other.lock("r", TTL_MS) is False
         assert not any(server.admin.set("r", "x", nx=True) for server in servers if server.get("r"))
     nothing_left(servers)
 
@@ -771,7 +771,7 @@ def test_force_release_removes_all_readers(servers):
 
 def test_force_release_deletes_orphaned_marker(masters):
     (server,) = masters(1)
-    server.admin.set("r", READ_LOCK_MARKER, px=TTL)
+    server.admin.set("r", READ_LOCK_MARKER, px=TTL_MS)
     assert [str(holder) for holder in manager([server]).status("r").holders] == ["readers"]
     manager([server]).force_release("r")
     nothing_left([server])
@@ -841,7 +841,7 @@ def test_writer_cannot_use_shared_marker(servers):
     dlm = manager(servers)
     dlm.get_unique_id = lambda: READ_LOCK_MARKER
     with pytest.raises(ValueError, match="must not return a value ending in"):
-        dlm.lock("r", TTL)
+        dlm.lock("r", TTL_MS)
     with manager(servers).rwlock("r", owner=READ_LOCK_MARKER.decode()).write:
         assert not can_read(manager(servers))
 

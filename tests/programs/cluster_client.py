@@ -10,7 +10,7 @@ import redis
 from redlock import Redlock
 
 faulthandler.dump_traceback_later(100, exit=True)
-TTL = 200_000  # longer than the program can run, so a missing key was released
+TTL_MS = 200_000  # longer than the program can run, so a missing key was released
 port, attempts, max_connections = json.loads(sys.argv[1])
 options = {"host": "127.0.0.1", "port": port, "socket_timeout": 10, "socket_connect_timeout": 10}
 if max_connections:
@@ -21,7 +21,7 @@ dlm, held = Redlock([client], attempts, 0.2), {}
 
 
 def lock(name):
-    if granted := dlm.lock(name, TTL):
+    if granted := dlm.lock(name, TTL_MS):
         held[name] = granted
     return bool(granted)
 

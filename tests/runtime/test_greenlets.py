@@ -11,7 +11,7 @@ import sys
 
 import pytest
 
-from support.locks import HANG_TIMEOUT, TTL, manager, nothing_left, occupy, with_long_timeout
+from support.locks import HANG_TIMEOUT, TTL_MS, manager, nothing_left, occupy, with_long_timeout
 from support.programs import run, source_of
 
 LIBRARIES = {
@@ -306,7 +306,7 @@ say(counter)
 @pytest.mark.slow
 def test_timeout_interrupts_wait(program, masters, timed):
     servers = masters(3)
-    held = manager(servers).lock("r", TTL)
+    held = manager(servers).lock("r", TTL_MS)
     raised, ticks, *results = program(
         """
 with Ticking() as ticking:

@@ -16,7 +16,7 @@ import pytest
 
 from redlock import Lock
 from redlock._redlock import close_unused
-from support.locks import TTL, amanager, held, manager, nothing_left, with_long_timeout
+from support.locks import TTL_MS, amanager, held, manager, nothing_left, with_long_timeout
 from support.programs import Program, run
 from support.servers import wait_until
 
@@ -177,7 +177,7 @@ def lock_and_collect(servers):
     dlm = manager(servers, retry_count=1)
 
     def work(name):
-        lock = dlm.lock(name, TTL)
+        lock = dlm.lock(name, TTL_MS)
         if lock:
             dlm.unlock(lock)
 
@@ -194,10 +194,10 @@ def test_pending_call_keeps_manager_alive(masters):
     servers = masters(3)
     before = descriptors()
     holder = manager(servers)
-    lock = holder.lock("r", TTL)
+    lock = holder.lock("r", TTL_MS)
     results = []
     dlm = manager(servers, retry_count=1000, retry_delay=0.02)
-    thread = threading.Thread(target=lambda acquire: results.append(acquire("r", TTL)), args=(dlm.lock,))
+    thread = threading.Thread(target=lambda acquire: results.append(acquire("r", TTL_MS)), args=(dlm.lock,))
     thread.start()
     del dlm
     holder.unlock(lock)

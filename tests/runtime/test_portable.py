@@ -25,9 +25,9 @@ from fakeredis import TcpFakeServer
 
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 
-TTL = 20_000
-TTL_SECONDS = TTL / 1000
-SHORT_TTL = 1000
+TTL_MS = 20_000
+TTL_SECONDS = TTL_MS / 1000
+SHORT_TTL_MS = 1000
 REAL_MASTERS = os.environ.get("TEST_MASTERS", "").split()
 IS_WINDOWS = sys.platform == "win32"
 
@@ -66,7 +66,7 @@ def for_redis_py(urls):
 def test_lock_is_exclusive_until_released(urls):
     dlm, other = Redlock(urls), Redlock(urls)
     for _ in range(20):
-        lock = dlm.lock("r", TTL)
+        lock = dlm.lock("r", TTL_MS)
         assert lock
         assert not other.mutex("r", ttl=TTL_SECONDS).acquire(blocking=False)
         dlm.unlock(lock)
@@ -79,7 +79,7 @@ def test_platform_keepalive_options_are_native(urls):
     port = int(urls[0].rpartition(":")[2])
     dlm = Redlock([{"port": port, "socket_keepalive": True, "socket_keepalive_options": options}])
     assert not dlm._redlock_state.server_set.delegated
-    assert dlm.lock("keepalive", TTL)
+    assert dlm.lock("keepalive", TTL_MS)
 
 
 @pytest.mark.slow
@@ -92,7 +92,7 @@ def test_lock_needs_only_majority(urls, fault):
         url = f"redis://127.0.0.1:{broken.getsockname()[1]}"
         with Redlock([url, *urls[:2]]).mutex(fault, ttl=TTL_SECONDS, timeout=60, renew=False):
             pass
-        assert not Redlock([url, urls[0]], 1).lock(fault, SHORT_TTL)
+        assert not Redlock([url, urls[0]], 1).lock(fault, SHORT_TTL_MS)
 
 
 def test_thread_mutual_exclusion(urls):
@@ -119,8 +119,8 @@ def test_thread_mutual_exclusion(urls):
 @pytest.mark.timing
 def test_renewal_outlasts_ttl(urls):
     dlm = Redlock(urls)
-    with dlm.mutex("lease", ttl=SHORT_TTL / 1000) as lease:
-        time.sleep(3 * SHORT_TTL / 1000)
+    with dlm.mutex("lease", ttl=SHORT_TTL_MS / 1000) as lease:
+        time.sleep(3 * SHORT_TTL_MS / 1000)
         lease.ensure()
         with pytest.raises(LockContended):
             dlm.mutex("lease", ttl=TTL_SECONDS, timeout=0).acquire()
@@ -180,8 +180,8 @@ def test_task_mutual_exclusion(urls, make_loop):
 @pytest.mark.parametrize("make_loop", LOOPS)
 def test_async_renewal_outlasts_ttl(urls, make_loop):
     async def main():
-        async with AsyncRedlock(urls).mutex("lease", ttl=SHORT_TTL / 1000) as lease:
-            await asyncio.sleep(3 * SHORT_TTL / 1000)
+        async with AsyncRedlock(urls).mutex("lease", ttl=SHORT_TTL_MS / 1000) as lease:
+            await asyncio.sleep(3 * SHORT_TTL_MS / 1000)
             lease.ensure()
 
     with contextlib.closing(make_loop()) as loop:
@@ -196,9 +196,9 @@ def redlock(urls, *arguments):
 
 @pytest.mark.slow
 def test_cli_lock_and_unlock(urls):
-    key = redlock(urls, "lock", "shell", str(TTL)).stdout.strip()
+    key = redlock(urls, "lock", "shell", str(TTL_MS)).stdout.strip()
     assert key
-    assert redlock(urls, "lock", "--retry-count=0", "shell", str(TTL)).returncode == 1
+    assert redlock(urls, "lock", "--retry-count=0", "shell", str(TTL_MS)).returncode == 1
     assert redlock(urls, "unlock", "shell", key).returncode == 0
 
 
@@ -237,6 +237,6 @@ def test_locks_can_be_inspected(urls):
         assert (dlm.locked("r"), lease.owned(), dlm.status("r").owner) == (True, True, "me")
         assert [each.name for each in dlm.locks()] == ["r"]
         assert asyncio.run(AsyncRedlock(urls, prefix="inspected:").locked("r"))
-    assert dlm.lock("forced", TTL)
+    assert dlm.lock("forced", TTL_MS)
     assert dlm.force_release("forced")
     assert not dlm.locked("forced")

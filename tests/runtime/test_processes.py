@@ -17,7 +17,7 @@ import pytest
 
 from redlock import Lock
 from redlock._redlock import close_unused
-from support.locks import TTL, held, is_held, manager, nothing_left, warm
+from support.locks import TTL_MS, held, is_held, manager, nothing_left, warm
 from support.programs import PRELUDE, Program, run
 from support.servers import wait_until
 
@@ -54,7 +54,7 @@ def test_thread_mutual_exclusion(masters, workers):
 
     def work():
         for _ in range(rounds):
-            lock = dlm.lock("r", TTL)
+            lock = dlm.lock("r", TTL_MS)
             value = counter[0]
             time.sleep(0.0005)
             counter[0] = value + 1
@@ -74,7 +74,7 @@ def test_threads_get_only_their_own_replies(masters):
 
     def work(name):
         for turn in range(50):
-            lock = dlm.lock(name, TTL)
+            lock = dlm.lock(name, TTL_MS)
             if not lock or lock.resource != name or majority_value(servers, name) != lock.key:
                 wrong.append((name, turn, lock))
             dlm.unlock(lock)
@@ -101,7 +101,7 @@ def test_connections_are_bounded_by_concurrency(masters, timed):
     dlm = manager([server])
 
     def work():
-        dlm.unlock(dlm.lock(threading.current_thread().name, TTL))
+        dlm.unlock(dlm.lock(threading.current_thread().name, TTL_MS))
 
     for _ in range(16):
         join([threading.Thread(target=work)])
@@ -117,7 +117,7 @@ def test_waiting_threads_do_not_block_release(masters):
     """Neither the GIL nor a pool is held during the wait, so the holder can release its lock."""
     servers = masters(1)
     dlm = manager(servers, retry_count=1000, retry_delay=0.01)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     taken = []
     waiters = [threading.Thread(target=lambda: taken.append(dlm.lock("r", 200))) for _ in range(8)]
     for waiter in waiters:
@@ -253,7 +253,7 @@ def test_release_is_sent_before_immediate_exit(masters, make_proxy, work, sign_o
     servers = masters(3)
     proxies = [make_proxy(server) for server in servers]
     holder = manager(servers)
-    lock = holder.lock("r", TTL)
+    lock = holder.lock("r", TTL_MS)
     source = f"""
     dlm = Redlock(sys.argv[1:], 100_000, 0.2)
     dlm.unlock(dlm.lock("warm", 20000))
@@ -588,7 +588,7 @@ def test_child_reusing_ancestors_pid_can_wait(masters):
 def test_fork_in_signal_handler_leaves_wait_to_parent(masters, make_proxy, ends):
     """The child neither sends a byte on its parent's connections nor releases the lock that its parent acquires."""
     servers = masters(3)
-    lock = manager(servers).lock("r", TTL)
+    lock = manager(servers).lock("r", TTL_MS)
     proxies = [make_proxy(server) for server in servers]
     source = """
     import warnings
@@ -637,7 +637,7 @@ def test_ctrl_c_interrupts_wait(masters, timed, call):
     """The call raises KeyboardInterrupt immediately, between attempts, and only the holder's key remains."""
     servers = masters(3)
     holder = manager(servers)
-    lock = holder.lock("r", TTL)
+    lock = holder.lock("r", TTL_MS)
     source = f"""
     dlm = Redlock(sys.argv[1:], 1000, 30)
     {ANNOUNCE_WAIT}
@@ -726,7 +726,7 @@ def test_wait_resumes_after_signal_handler(masters):
     """As in PEP 475, handlers run during the call and the call continues, whether it was waiting or working."""
     servers = masters(3)
     holder = manager(servers)
-    lock = holder.lock("r", TTL)
+    lock = holder.lock("r", TTL_MS)
     source = """
     signal.signal(signal.SIGUSR1, lambda *_: say("handled"))
     dlm = Redlock(sys.argv[1:], 100_000, 0.001)
@@ -811,7 +811,7 @@ def test_signal_handler_can_lock_during_wait(masters, call):
     """A handler runs inside the waiting call and may use the same manager."""
     servers = masters(3)
     holder = manager(servers)
-    lock = holder.lock("r", TTL)
+    lock = holder.lock("r", TTL_MS)
     source = f"""
     dlm = Redlock(sys.argv[1:], 100_000, 0.05)
 
@@ -851,7 +851,7 @@ RAISE = """
 def test_injected_exception_interrupts_wait(masters, thread, call):
     """Job queues limit the time of a job in this way. Another client holds the lock, and none is acquired."""
     servers = masters(3)
-    lock = manager(servers).lock("r", TTL)
+    lock = manager(servers).lock("r", TTL_MS)
     source = (
         RAISE
         + f"""

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from redlock import AsyncRedlock, Redlock
-from support.locks import TTL, occupy, with_long_timeout
+from support.locks import TTL_MS, occupy, with_long_timeout
 from support.programs import Program, run
 from support.proxy import Mode
 from support.servers import wait_until
@@ -120,7 +120,7 @@ def test_interrupted_call_stops_counting_as_waiting(server):
 def test_no_attempt_starts_while_loop_is_blocked(server, timed, max_connections):
     async def main():
         adlm = AsyncRedlock([f"{server.url}?max_connections={max_connections}"], 2, 0.3 if timed else 600)
-        call = asyncio.ensure_future(adlm.lock("r", TTL))
+        call = asyncio.ensure_future(adlm.lock("r", TTL_MS))
         while not adlm.stats().waiting:  # noqa: ASYNC110 - there is no event for this
             await asyncio.sleep(0.001)
         await asyncio.sleep(0.02)
@@ -139,5 +139,5 @@ def test_no_attempt_starts_while_loop_is_blocked(server, timed, max_connections)
 def test_mocks_sleep_for_exactly_retry_delay():
     client = mock.Mock(**{"set.return_value": None})
     with mock.patch("time.sleep") as sleep:
-        assert Redlock([client], 3, 7.5).lock("r", TTL) is False
+        assert Redlock([client], 3, 7.5).lock("r", TTL_MS) is False
     assert sleep.call_args_list.count(mock.call(7.5)) == 3

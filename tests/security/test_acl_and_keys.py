@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL, TTL_SECONDS, nothing_left, take
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, nothing_left, take
 from support.programs import Program
 from support.servers import ServerKind, wait_until
 from support.tls import TlsProxy
@@ -94,7 +94,7 @@ def test_credentials_not_in_logs_reprs_or_output(masters, logged, recwarn, capfd
     STATES[state](server)
     options = "?encoding=latin-1" if subclass else ""
     dlm = Redlock([url_of(server) + options], 1, 0.02)
-    lock = dlm.lock("lock:a", TTL)
+    lock = dlm.lock("lock:a", TTL_MS)
     assert bool(lock) is (state == "right")
     dlm.unlock(lock or FORGED)
     with pytest.raises(AttributeError) as caught:
@@ -178,7 +178,7 @@ def test_credentials_not_sent_to_untrusted_server(masters, logged, authority, ot
     front = TlsProxy(server, other_authority.server)
     try:
         dlm = Redlock([f"{url_of(front, 'rediss')}?ssl_ca_certs={authority.ca}"], 2, 0.02)
-        assert dlm.lock("lock:a", TTL) is False
+        assert dlm.lock("lock:a", TTL_MS) is False
     finally:
         front.stop()
     assert "UnknownIssuer" in logged()
@@ -192,7 +192,7 @@ def test_tls_url_never_sends_plaintext_credentials(masters, make_proxy, logged):
     restrict(server)
     proxy = make_proxy(server)
     dlm = Redlock([url_of(proxy, "rediss") + "?socket_timeout=0.2"], 2, 0.02)
-    assert dlm.lock("lock:a", TTL) is False
+    assert dlm.lock("lock:a", TTL_MS) is False
     wait_until(lambda: proxy.sent)
     assert_secret(logged(), *(bytes(link.sent).decode("latin-1") for link in proxy.links))
 
@@ -225,9 +225,9 @@ def test_lock_value_is_not_logged(masters, logged, spoil):
     """Any client that knows the lock value can release the lock."""
     (server,) = masters(1)
     dlm = Redlock([server.url], 1, 0.02)
-    lock = dlm.lock("lock:a", TTL)
+    lock = dlm.lock("lock:a", TTL_MS)
     spoil(server)
-    assert dlm.lock("lock:b", TTL) is False or spoil is replace_by_a_hash
+    assert dlm.lock("lock:b", TTL_MS) is False or spoil is replace_by_a_hash
     dlm.unlock(lock)
     assert "Error unlocking resource lock:a" in logged() or server.admin.exists("lock:a") == 0
     assert lock.key.decode() not in logged()
@@ -243,7 +243,7 @@ def test_arguments_in_server_error_are_not_logged(scripted, logged):
         return b"-ERR unknown command '%s', with args beginning with: %s\r\n" % (command.words[0], quoted)
 
     dlm = Redlock([scripted(script).url], 1, 0.02)
-    lock = dlm.lock("lock:a", TTL)
+    lock = dlm.lock("lock:a", TTL_MS)
     dlm.unlock(lock)
     assert "unknown command" in logged()
     assert lock.key.decode() not in logged()
@@ -260,7 +260,7 @@ UNRULY = {
 @pytest.mark.parametrize("text", UNRULY)
 def test_server_error_cannot_forge_log_lines(scripted, caplog, text):
     dlm = Redlock([scripted(lambda command: UNRULY[text] if command.name in ("SET", "EVALSHA") else None).url], 1, 0.02)
-    assert dlm.lock("lock:a", TTL) is False
+    assert dlm.lock("lock:a", TTL_MS) is False
     dlm.unlock(FORGED)
     messages = [record.getMessage() for record in caplog.records]
     assert messages
@@ -294,7 +294,7 @@ def test_documented_permissions_suffice_for_locks(masters, kind, logged, permiss
     (server,) = masters(1)
     dlm = restricted_manager(server, permissions)
     for _ in range(20):
-        lock = dlm.lock("lock:a", TTL)
+        lock = dlm.lock("lock:a", TTL_MS)
         assert lock
         dlm.unlock(lock)
         assert server.keys() == set()
@@ -328,7 +328,7 @@ def test_documented_permissions_suffice_for_leases(masters, kind, caplog):
         lease.release()
         other.result().release()
     assert caplog.text == ""
-    Redlock([url_of(server)], 1, 0.02, restart_guard=True).lock("lock:b", TTL)
+    Redlock([url_of(server)], 1, 0.02, restart_guard=True).lock("lock:b", TTL_MS)
     assert set(denied(server)) <= ({"delifeq"} if kind is ServerKind.VALKEY91 else set())
 
 
@@ -339,7 +339,7 @@ def test_acl_log_entries_are_documented(masters, kind, permissions):
     """The user has no more permissions than locks need, but its client also waits and queries the status."""
     (server,) = masters(1)
     dlm = restricted_manager(server, permissions)
-    lock = dlm.lock("lock:a", TTL)
+    lock = dlm.lock("lock:a", TTL_MS)
 
     def denied_commands():
         # Redis 6.2 logs `client`, others `client|tracking`.
@@ -366,7 +366,7 @@ def test_lock_requires_eval_permission(masters, kind, logged, permissions):
     (server,) = masters(1)
     dlm = restricted_manager(server, permissions)
     for _ in range(3):
-        assert dlm.lock("lock:a", TTL) is False
+        assert dlm.lock("lock:a", TTL_MS) is False
     with pytest.raises(QuorumUnavailable, match=r"allow \+eval"):
         dlm.mutex("lock:a").acquire()
     assert server.admin.info("commandstats").get("cmdstat_set", {"calls": 0})["calls"] == 0
@@ -379,7 +379,7 @@ def test_nonzero_database_requires_select_permission(masters, logged):
     for extra, works in (("", False), (" +select", True)):
         restricted_manager(server, "+set +get +del +eval" + extra)
         dlm = Redlock([f"{url_of(server)}/5"], 1, 0.02)
-        assert bool(dlm.lock("lock:a", TTL)) is works
+        assert bool(dlm.lock("lock:a", TTL_MS)) is works
     assert "select" in logged()
 
 
@@ -387,7 +387,7 @@ def test_nonzero_database_requires_select_permission(masters, logged):
 def test_key_pattern_denial_is_logged(masters, logged):
     (server,) = masters(1)
     dlm = restricted_manager(server, "+set +get +del +eval")
-    assert dlm.lock("other", TTL) is False
+    assert dlm.lock("other", TTL_MS) is False
     assert "no permissions" in logged().lower()
     assert PASSWORD not in logged()
 
@@ -404,7 +404,7 @@ def test_disabled_command_is_tolerated_or_logged(spawn, kind, logged, name):
         pytest.skip(f"{kind.label} has no DELIFEQ to disable")
     server = spawn("--rename-command", name, "")
     dlm = Redlock([server.url], 1, 0.02)
-    lock = dlm.lock("lock:a", TTL)
+    lock = dlm.lock("lock:a", TTL_MS)
     assert bool(lock) is (name != "EVAL")
     if lock:
         dlm.unlock(lock)
@@ -436,7 +436,7 @@ def test_sent_commands_are_documented(masters, kind, timed):
 
     def workload():
         for _ in range(2):
-            dlm.unlock(dlm.lock("lock:a", TTL))
+            dlm.unlock(dlm.lock("lock:a", TTL_MS))
 
     names = [command.split()[0] for command in monitored(server, workload)]
     by_script = ["EVAL"], ["EVALSHA"]  # the first release on a connection sends the script
@@ -465,7 +465,7 @@ def test_credentials_not_in_monitor_output(masters):
     (server,) = masters(1)
     restrict(server)
     dlm = Redlock([url_of(server)], 1, 0.02)
-    commands = monitored(server, lambda: dlm.lock("lock:a", TTL))
+    commands = monitored(server, lambda: dlm.lock("lock:a", TTL_MS))
     assert commands[0].startswith("HELLO 3 AUTH")
     assert_secret(*commands)
 

@@ -11,7 +11,7 @@ import redis
 from pydantic import SecretBytes, SecretStr
 
 from redlock import QuorumUnavailable, Redlock
-from support.locks import TTL, is_native, occupy, take
+from support.locks import TTL_MS, is_native, occupy, take
 from support.topology import SERVICE
 
 CANARY = "canary-7c1e"
@@ -44,7 +44,7 @@ def test_call_fails_immediately_and_names_the_type(interface, masters, caplog, o
     dlm = interface.redlock([{"host": server.host, "port": server.port, option: value}])
     with pytest.raises(QuorumUnavailable, match=f"{option} must be a str, not {type(value).__name__}") as caught:
         take(dlm, timeout=None)
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     assert CANARY not in caplog.text + "".join(traceback.format_exception(caught.value)) + repr(dlm.stats())
 
 

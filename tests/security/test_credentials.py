@@ -14,7 +14,7 @@ import redis
 import redis.asyncio
 
 from redlock import AsyncRedlock, Lock, QuorumUnavailable, Redlock
-from support.locks import TTL, held, is_native, nothing_left, warm
+from support.locks import TTL_MS, held, is_native, nothing_left, warm
 from support.loops import run as run_in_loop
 from support.servers import wait_until
 
@@ -90,7 +90,7 @@ def test_provider_is_called_per_connection(three, caplog, timed):
     warm(dlm, servers)
     calls = tokens.calls
     assert calls >= 3
-    dlm.unlock(dlm.lock("r", TTL))
+    dlm.unlock(dlm.lock("r", TTL_MS))
     if timed:  # a slow release opens additional connections
         assert tokens.calls == calls  # the connections are still open
     nothing_left(servers)
@@ -99,7 +99,7 @@ def test_provider_is_called_per_connection(three, caplog, timed):
         grant(server, "second")
         disconnect_all(server)
     tokens.credentials = (USER, "second")
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     assert tokens.calls > calls
     assert caplog.text == ""
 
@@ -107,7 +107,7 @@ def test_provider_is_called_per_connection(three, caplog, timed):
 def test_password_only_provider_uses_default_user(spawn):
     server = spawn(password="secret")
     dlm = Redlock(items([server], Tokens(b"secret")))
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
 
 
 def test_asyncio_manager_calls_provider(three, timed):
@@ -116,14 +116,14 @@ def test_asyncio_manager_calls_provider(three, timed):
 
     async def main():
         adlm = AsyncRedlock(items(servers, tokens), 3, 0.02)
-        lock = await adlm.lock("r", TTL)
+        lock = await adlm.lock("r", TTL_MS)
         assert lock
         await adlm.unlock(lock)
         await asyncio.to_thread(wait_until, lambda: tokens.calls >= 3)  # a master may still be connecting
         if timed:  # a timeout would cause a reconnect
             assert tokens.calls == 3
         client = redis.asyncio.Redis(host=servers[0].host, port=servers[0].port, credential_provider=client_tokens)
-        assert await AsyncRedlock([client]).lock("r", TTL)
+        assert await AsyncRedlock([client]).lock("r", TTL_MS)
 
     run_in_loop(main())
     assert client_tokens.calls
@@ -149,7 +149,7 @@ def test_provider_error_is_reported_and_redacted(three, caplog, result, text):
     )
     with caplog.at_level(logging.DEBUG):
         for _ in range(3):
-            lock = dlm.lock("r", TTL)
+            lock = dlm.lock("r", TTL_MS)
             assert lock
             # The others are a quorum, so the lock did not wait for this master.
             wait_until(lambda: dlm.stats().servers[0].failure)
@@ -172,7 +172,7 @@ def test_hung_provider_delays_only_its_master(three):
             return tokens.get_credentials()
 
     dlm = Redlock([*items(servers[:1], Hanging()), *items(servers[1:], tokens)], 3, 0.02)
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     assert lock
     assert held(servers[:1]) == [None]
     over.set()
@@ -182,7 +182,7 @@ def test_hung_provider_delays_only_its_master(three):
 
 
 def _takes_part(dlm, server):
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     has_it = lock and server.get("r") == lock.key
     dlm.unlock(lock or Lock(0, "r", b"none"))
     return has_it
@@ -200,7 +200,7 @@ def test_provider_does_not_block_event_loop(three):
 
     async def main():
         adlm = AsyncRedlock(items(servers, Slow()), 1000, 0.02)
-        task = asyncio.ensure_future(adlm.lock("r", TTL))
+        task = asyncio.ensure_future(adlm.lock("r", TTL_MS))
         await asyncio.sleep(0.01)
         turned.set()
         assert await task

@@ -13,7 +13,7 @@ import redis.asyncio
 
 from redlock import AsyncRedlock, Redlock
 from support.clients import needs_option
-from support.locks import TTL, TTL_SECONDS, nothing_left, occupy, take
+from support.locks import TTL_MS, TTL_SECONDS, nothing_left, occupy, take
 from support.loops import run
 from support.servers import wait_until
 
@@ -83,7 +83,7 @@ def test_async_only_provider(server, form, timed):
                     time.sleep(2.5)  # noqa: ASYNC251 - the loop is blocked on purpose
             provider.password = "second"
             rotate(server, "second")
-            assert await dlm.lock("r", TTL)
+            assert await dlm.lock("r", TTL_MS)
 
     run(main())
 
@@ -123,9 +123,9 @@ def test_shared_provider_keeps_reauthenticating_app_client(server, first_user):
         settings = {"port": server.port, "credential_provider": entra_id(LocalTokens(server))}
         async with redis.asyncio.Redis(**settings) as client:
             if first_user == "threads":
-                assert Redlock([settings]).lock("r", TTL)
+                assert Redlock([settings]).lock("r", TTL_MS)
             elif first_user != "nobody":
-                assert await AsyncRedlock([client if first_user == "client" else settings]).lock("r", TTL)
+                assert await AsyncRedlock([client if first_user == "client" else settings]).lock("r", TTL_MS)
             await client.ping()
             before = auth_calls()
             await asyncio.to_thread(wait_until, lambda: auth_calls() >= before + 2, 5)
@@ -150,7 +150,7 @@ def test_reconnect_uses_updated_pool_password(interface, server, timed):
         nothing_left([server])
         client.connection_pool.connection_kwargs["password"] = "third"
         rotate(server, "third")
-        assert sharing.lock("r", TTL)
+        assert sharing.lock("r", TTL_MS)
 
 
 def test_waiter_survives_rejected_token(interface, server, caplog):

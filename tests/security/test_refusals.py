@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from redlock import QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL, nothing_left
+from support.locks import HANG_TIMEOUT, TTL_MS, nothing_left
 from support.scripted import NIL, OK, DelayedReply
 from support.servers import ServerKind, wait_until
 
@@ -183,7 +183,7 @@ def test_nonstandard_auth_error_fails_fast(assert_rejected, scripted, reply):
 @pytest.mark.parametrize("name", ["AUTH", "SELECT"])
 def test_unconfirmed_auth_or_select_prevents_lock(scripted, name):
     server = scripted(lambda command: NIL if command.name == name else None)
-    assert Redlock([f"redis://:canary@{server.host}:{server.port}/1?protocol=2"], 1, 0.002).lock("r", TTL) is False
+    assert Redlock([f"redis://:canary@{server.host}:{server.port}/1?protocol=2"], 1, 0.002).lock("r", TTL_MS) is False
     assert not server.named("SET")
 
 

@@ -23,7 +23,7 @@ from redlock import AsyncRedlock, Lock, QuorumUnavailable, Redlock
 from redlock._clients.redis_py.endpoints import endpoint_of
 from support.clients import AsyncCustomClient, CustomClient
 from support.command import run_cli
-from support.locks import TTL, is_native
+from support.locks import TTL_MS, is_native
 from support.topology import SERVICE, Sentinel
 
 CANARY = "canary-5f3a"
@@ -72,7 +72,7 @@ def test_lock_and_unlock_do_not_leak_password(spawn, logged, capsys, form, state
     dlm = Redlock([items_for(server, CANARY)[form]], 1, 0.002)
     if state == "down":
         server.kill()
-    lock = dlm.lock("r", TTL)
+    lock = dlm.lock("r", TTL_MS)
     dlm.unlock(lock or Lock(0, "r", b"key"))
     assert bool(lock) is (state == "right")
     assert ("cannot grant locks" in logged()) is (state != "right")
@@ -148,7 +148,7 @@ def test_cli_does_not_leak_password(spawn, where):
 
 def test_garbage_collection_does_not_leak_password(logged, capsys):
     dlm = Redlock([f"redis://:{CANARY}@localhost:1"], 1, 0.002)
-    dlm.lock("r", TTL)
+    dlm.lock("r", TTL_MS)
     del dlm
     gc.collect()
     assert CANARY not in logged() + "".join(capsys.readouterr())
@@ -310,7 +310,7 @@ def test_sentinel_failure_does_not_leak_passwords(interface, failing_sentinel, l
     dlm = interface.redlock([item], 1)
     assert is_native(dlm) is (form == "native")
 
-    assert dlm.lock("r", TTL) is False
+    assert dlm.lock("r", TTL_MS) is False
     dlm.unlock(Lock(0, "r", b"key"))
     with pytest.raises(QuorumUnavailable) as caught:
         dlm.mutex("r").acquire(timeout=0)

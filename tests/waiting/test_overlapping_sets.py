@@ -14,7 +14,7 @@ from support.servers import wait_until
 
 pytestmark = pytest.mark.one_python
 
-LONG = 600_000  # milliseconds
+LONG_MS = 600_000
 
 
 async def transfer(adlm, *names, timeout=HANG_TIMEOUT):
@@ -42,7 +42,7 @@ def test_each_release_wakes_few_waiters(masters, count):
 
     async def main():
         adlm = AsyncRedlock([f"{server.url}?socket_timeout=30" for server in servers])
-        occupy(servers, "bank", ttl=LONG)
+        occupy(servers, "bank", ttl=LONG_MS)
         tasks = [asyncio.create_task(transfer(adlm, "bank", f"account:{n}", timeout=None)) for n in range(waiters)]
         await asyncio.to_thread(wait_until, lambda: count_queues(servers[0]) == waiters)
         await asyncio.sleep(0.1)
@@ -62,7 +62,7 @@ def test_wakeup_is_passed_on_if_first_waiter(masters, fate):
 
     async def main():
         adlm = AsyncRedlock([server.url])
-        occupy([server], "bank", ttl=LONG)
+        occupy([server], "bank", ttl=LONG_MS)
         names = ["other", "bank"] if fate == "needs an earlier name" else ["bank", "other"]
         first = await start_waiting(adlm, server, *names, timeout=0.5 if fate == "times out" else None)
         second = await start_waiting(adlm, server, "bank", "free")
@@ -72,7 +72,7 @@ def test_wakeup_is_passed_on_if_first_waiter(masters, fate):
         elif fate == "is canceled":
             first.cancel()
         else:
-            occupy([server], "other", ttl=LONG)
+            occupy([server], "other", ttl=LONG_MS)
         server.admin.delete("bank")
         await second
         assert first.done() == ("needs" not in fate)
@@ -92,7 +92,7 @@ def test_free_set_does_not_wait_behind_many_blocked_ones(masters, make_proxy, or
 
     async def main():
         adlm = AsyncRedlock([proxy.url])
-        occupy([server], "bank", ttl=LONG)
+        occupy([server], "bank", ttl=LONG_MS)
         blocked = [asyncio.create_task(transfer(adlm, *["bank", account][::order])) for account in accounts]
         await asyncio.to_thread(wait_until, lambda: count_queues(server) == len(accounts))
         await asyncio.sleep(0.1)
@@ -116,13 +116,13 @@ def test_small_set_does_not_wait_behind_one_that_polls(masters):
 
     async def main():
         adlm = AsyncRedlock([f"{server.url}?socket_timeout=30"])
-        occupy([server], "bank", ttl=LONG)
+        occupy([server], "bank", ttl=LONG_MS)
         large = await start_waiting(adlm, server, "bank", *(f"account:{n}" for n in range(1500)), timeout=None)
         await asyncio.sleep(0.5)
         small = await start_waiting(adlm, server, "bank", "free", timeout=None)
         await asyncio.sleep(0.2)
         tracked = server.info("tracking_total_keys")
-        server.admin.pexpire("bank", LONG)  # ends its tracking, and only a waiter that follows it tracks it again
+        server.admin.pexpire("bank", LONG_MS)  # ends its tracking, and only a waiter that follows it tracks it again
         await asyncio.to_thread(wait_until, lambda: server.info("tracking_total_keys") >= tracked)
         server.admin.delete("bank")
         await asyncio.gather(large, small)

@@ -11,7 +11,7 @@ import pytest
 
 from redlock import Redlock, Waiter
 from support import programs
-from support.locks import HANG_TIMEOUT, TTL, manager, occupy, take
+from support.locks import HANG_TIMEOUT, TTL_MS, manager, occupy, take
 from support.servers import queue_key, wait_until
 
 pytestmark = pytest.mark.one_python
@@ -116,7 +116,7 @@ def test_only_a_listing_of_waiters_sends_zrange(masters):
     (server,) = masters(1)
     dlm = manager([server])
     enqueue(server, [ticket(1)], "awaited")
-    assert dlm.lock("r", TTL)
+    assert dlm.lock("r", TTL_MS)
     server.admin.config_resetstat()
     assert all([dlm.status("r"), dlm.locks("r"), dlm.locked("awaited"), dlm.mutex("awaited").locked()])
     assert "cmdstat_zrange" not in server.admin.info("commandstats")
