@@ -19,7 +19,6 @@ from redlock import (
     Semaphore,
 )
 from redlock._core.exceptions import describe_loss
-from redlock._core.permits import split_permit
 from redlock._core.types import digest
 from redlock._redlock import now, printable
 from redlock.cli import servers
@@ -222,7 +221,7 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
 
 def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
     lock_value = lease.key.decode()
-    key, _ = split_permit(state_of(lease).names[0])
+    key = state_of(lease).names[0]
     holders = f"{digest(lease.key)} {digest(key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": lock_value, "REDLOCK_HOLDERS": holders}
     for inherited in ("REDLOCK_TOKEN", "REDLOCK_PERMIT"):  # from an enclosing `redlock run`
