@@ -73,6 +73,14 @@ impl Deadlines {
         sent_at.after(self.reply_timeout).min(self.end)
     }
 
+    /// Returns how many batches of commands the round has time for, if each takes the full reply timeout and half of the
+    /// time is left for a retry.
+    #[must_use]
+    pub fn max_batches(&self) -> usize {
+        let count = self.end.since(self.start).as_millis() / 2 / self.reply_timeout.as_millis();
+        usize::try_from(count).unwrap_or(usize::MAX).max(1)
+    }
+
     /// Returns the deadline for the replies to `count` batches of commands. Each is sent after the previous one's replies,
     /// and gets the full timeout.
     #[must_use]

@@ -120,6 +120,15 @@ fn batches_do_not_cost_lease_while_minority_is_down() {
 }
 
 #[test]
+fn batches_do_not_cost_short_lease_when_latency_rises() {
+    let mut holder = Holder::new(1);
+    holder.hold(1, 4001, 3);
+    holder.set_round_trip(400 * MS);
+    holder.network.run_until(3 * SECOND);
+    assert_eq!(holder.last_lease().loss(), None);
+}
+
+#[test]
 fn abandoned_lease_costs_no_commands() {
     let mut holder = Holder::new(1);
     holder.hold(1, 1, 3600);
