@@ -23,8 +23,8 @@ fn semaphore(permits: usize) -> Target {
     Target::Any((0..permits).map(|permit| format!("r{permit}").into_bytes()).collect())
 }
 
-/// Adds a client whose `callers` run empty blocks in a loop. Returns the number of blocks so far.
-fn start_loops(network: &mut Network, target: &Target, callers: usize) -> Arc<AtomicU64> {
+/// Adds a client whose `callers` each run a `block` in a loop. Returns the number of blocks so far.
+fn start_loops(network: &mut Network, target: &Target, callers: usize, block: Duration) -> Arc<AtomicU64> {
     let blocks = Arc::<AtomicU64>::default();
     let session = network.add_client(0);
     for _ in 0..callers {
@@ -34,6 +34,7 @@ fn start_loops(network: &mut Network, target: &Target, callers: usize) -> Arc<At
                 let (_cancel, canceled) = oneshot::channel();
                 let held = acquire(&context, &request, canceled.fuse()).await.unwrap();
                 blocks.fetch_add(1, Ordering::Relaxed);
+                context.handle().sleep(block).await;
                 release(&context, &held.lock_state, Subject::Lock).await;
             }
         });
@@ -47,7 +48,7 @@ fn busy_semaphore_keeps_up_with_mutex() {
         let [of_mutex, of_semaphore] = [Target::All(vec![b"r0".to_vec()]), semaphore(3)].map(|target| {
             let mut network = local_server();
             network.servers[0].denies_queue = denies_queue;
-            let blocks = start_loops(&mut network, &target, 200);
+            let blocks = start_loops(&mut network, &target, 200, Duration::ZERO);
             network.run_until(100 * MS);
             blocks.load(Ordering::Relaxed)
         });
@@ -56,12 +57,23 @@ fn busy_semaphore_keeps_up_with_mutex() {
 }
 
 #[test]
+fn busy_process_leaves_permit_for_others_without_queue() {
+    let mut network = Network::new(1, 1, MS, true);
+    network.servers[0].denies_queue = true;
+    start_loops(&mut network, &semaphore(3), 10, Duration::from_millis(20));
+    network.run_until(SECOND / 2);
+    let blocks = start_loops(&mut network, &semaphore(3), 1, Duration::ZERO);
+    network.run_until(2 * SECOND);
+    assert!(blocks.load(Ordering::Relaxed) > 0);
+}
+
+#[test]
 fn permit_of_another_type_causes_no_busy_loop() {
     let mut network = local_server();
     let master = &mut network.servers[0].master;
     master.store_other_type(b"r0", 60_000);
     master.store(b"r1", b"another", 60_000);
-    let blocks = start_loops(&mut network, &semaphore(2), 1);
+    let blocks = start_loops(&mut network, &semaphore(2), 1, Duration::ZERO);
     network.run_until(2 * SECOND);
     assert_eq!(blocks.load(Ordering::Relaxed), 0);
     assert!(network.commands < 200, "{} commands", network.commands);
