@@ -22,6 +22,10 @@ class Detached(subprocess.Popen[bytes]):
             reaper, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, start_new_session=True
         )
 
+    def poll(self) -> int | None:
+        """Return the exit code, if the process has exited."""
+        return None if super().poll() is None else self.wait()
+
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the process to exit, and then stop its reaper."""
         code = super().wait(timeout)
