@@ -53,7 +53,7 @@ def measure(case: Case) -> dict[str, float]:
     rates = dict.fromkeys(locks, 0.0)
     with deploy([Library(OURS, ADAPTERS[case.interface])] * processes, 1, 0) as deployment:
         if not case.has_queue:
-            deployment.servers[0].admin.execute_command("ACL SETUSER default -@sortedset")
+            deployment.servers[0].admin.acl_setuser("default", enabled=True, categories=["-@sortedset"])
         deployment.ask_all("prepare", callers, "warm", TTL)
         deployment.ask_all("loop", TURN / 5)
         for lock in locks * TURNS:
