@@ -1,7 +1,7 @@
 //! Learns that a master was flushed. A server announces each `FLUSHDB` and `FLUSHALL`, without naming the database, on
 //! every connection that has client tracking on.
 //!
-//! A flush is deliberate, so unlike a [restart](super::restarts), it restores no key and starts no grace period.
+//! A flush is deliberate, so unlike a [restart](super::restart_detection), it restores no key and starts no grace period.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
