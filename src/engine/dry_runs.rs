@@ -1,4 +1,4 @@
-//! How a call counts and repeats its dry runs while masters are in their grace period, after a restart or a failover.
+//! Makes a call wait out the grace period after a restart or a failover, with attempts that only test the lock.
 //!
 //! Such a master gets a *dry run* instead of the `SET`. It refuses a held lock as usual, and otherwise replies with
 //! [`Error::GracePeriod`]. `src/master/grace_timer.rs` times the period, which starts with the first dry run.

@@ -1,5 +1,5 @@
-//! Chooses which semaphore permit a round tries to acquire. The choice is only advisory: each permit is an ordinary
-//! lock.
+//! Chooses which semaphore permit a round tries to acquire.
+//! The choice is only advisory: each permit is an ordinary lock.
 //!
 //! A counter on each master would not implement a semaphore. With masters A, B and C and two permits, three clients
 //! could hold AB, BC and AC.

@@ -1,4 +1,4 @@
-//! Lets one waiter of a session at a time follow a name that blocks several different sets of names.
+//! Lets one waiter per session at a time watch a name that several multi-name locks are waiting for.
 //!
 //! Each set has its own queue, so every release of a shared name would wake every set, and all but one would fail.
 //! Passing the watch on costs a round trip per waiter. So if the name is free and its follower cannot use it, all the

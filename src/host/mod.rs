@@ -1,5 +1,5 @@
-//! The hosts, which do the waiting for the engine. Blocking, sleeping and starting threads happen here, and never in
-//! the engine. The binding starts one more thread, in `python/credentials.rs`, to call a credential provider.
+//! The hosts, which do the waiting for the engine. Blocking, sleeping and starting threads happen here.
+//! The binding starts one more thread, in `python/credentials.rs`, to call a credential provider.
 //!
 //! A blocking call such as `lock()` enters through `lanes`, which decides where it runs. Usually it checks out a
 //! session from the [`pool`], and [`blocking`] drives that session on the calling thread. The [`driver`] thread does

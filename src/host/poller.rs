@@ -1,5 +1,5 @@
-//! The poller for a session that runs in an event loop: a single descriptor that becomes readable when any of the
-//! session's sources is ready.
+//! The poller for a session that runs in an event loop.
+//! It is a single descriptor that becomes readable when any of the session's sources is ready.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};

@@ -1,5 +1,5 @@
-//! The event loop poller for systems without epoll or kqueue. A helper thread polls the session's sources, and makes
-//! one socket readable when any of them is ready.
+//! The event loop poller for systems without epoll or kqueue.
+//! A helper thread polls the session's sources, and makes one socket readable when any of them is ready.
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;

@@ -1,5 +1,5 @@
-//! Concurrency tests that run the driver, the pool, parked threads and shared connections under thousands of thread
-//! schedules.
+//! Concurrency tests that run the hosts under thousands of thread schedules.
+//! They cover the driver, the pool, parked threads and shared connections.
 //!
 //! Waits have no timeout here, so a lost wake-up causes either a deadlock or a thread that polls forever. shuttle
 //! reports both.

@@ -1,5 +1,5 @@
-//! Learns that a master was flushed. A server announces each `FLUSHDB` and `FLUSHALL`, without naming the database, on
-//! every connection that has client tracking on.
+//! Learns that a master was flushed.
+//! A server announces each `FLUSHDB` and `FLUSHALL`, without naming the database, on every connection with client tracking.
 //!
 //! A flush is deliberate, so unlike a [restart](super::restart_detection), it restores no key and starts no grace period.
 

@@ -1,5 +1,5 @@
-//! Queries for a server's identity and uptime, sent when a connection is opened. The restart guard rechecks the
-//! identity with every acquisition.
+//! Queries a server's identity and uptime when a connection is opened.
+//! The restart guard rechecks the identity with every acquisition.
 
 use std::collections::HashMap;
 use std::future::{poll_fn, ready};

@@ -1,5 +1,5 @@
-//! Key invalidation messages. redis-rs forwards the server's push messages here, which wakes the tasks waiting for the
-//! key.
+//! Wakes the tasks that wait for a key when the server reports a change to that key.
+//! redis-rs forwards the server's push messages here.
 //!
 //! Source: "Server-assisted client side caching" in the Redis documentation. With tracking on, the server sends one
 //! notification when a key read on that connection is modified, is deleted or expires.

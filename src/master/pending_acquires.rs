@@ -1,5 +1,5 @@
-//! Keeps a release from overtaking its acquisition, by tracking the acquire commands that one connection has sent and
-//! that have no reply yet.
+//! Keeps a release from overtaking its acquisition.
+//! It tracks the acquire commands that one connection has sent and that have no reply yet.
 //!
 //! A server runs one connection's commands in order. While an acquisition is pending, its release must therefore use
 //! the same connection, or wait for the reply. If the connection is closed first, the acquisition is *withdrawn*: a

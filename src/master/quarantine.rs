@@ -1,4 +1,4 @@
-//! Quarantine for masters that may have lost data, and could therefore grant a lock that is still held.
+//! The optional `restart_guard`: ignores the votes of a master that may have lost locks, until those have expired.
 //!
 //! Source: "Performance, crash recovery and fsync" in the Redis documentation. After a restart, a master must abstain
 //! from voting for longer than the longest TTL in use. That includes a server with `appendfsync always`, which may have

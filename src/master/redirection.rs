@@ -1,5 +1,5 @@
-//! Takes a command to the [cluster](super::cluster) node that serves its key, by following `MOVED`, `ASK`, `TRYAGAIN` and
-//! `CLUSTERDOWN`. Any other master has one node, and sends no redirections.
+//! Takes a command to the [cluster](super::cluster) node that serves its key.
+//! It follows `MOVED`, `ASK`, `TRYAGAIN` and `CLUSTERDOWN`. Any other master has one node, and sends no redirections.
 
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -1,5 +1,5 @@
-//! Detects that a master restarted or failed over, by comparing each identity that a server reports with the
-//! previous one. Where the identity is hidden, and on a cluster, an outage counts as a restart.
+//! Detects that a master restarted or failed over, by comparing each identity that a server reports with the last.
+//! Where the identity is hidden, and on a cluster, an outage counts as a restart.
 //!
 //! Either event begins a new *incarnation* of the master, whose holders then check their leases. A recent one also
 //! starts a grace period.

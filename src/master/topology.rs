@@ -1,5 +1,5 @@
-//! A cluster's nodes and slot owners. All sessions of a pool share the topology, so a new session starts with the
-//! cluster's current layout instead of the layout when the pool was created.
+//! A cluster's nodes and slot owners, shared by all sessions of a pool.
+//! A new session therefore starts with the cluster's current layout instead of the layout when the pool was created.
 //!
 //! Source: "Client connections and redirection handling" in the Redis cluster specification.
 

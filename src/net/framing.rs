@@ -1,5 +1,5 @@
-//! Limits on the shape of replies, which the size in bytes does not bound: redis-rs needs twenty times the memory for a
-//! tiny value, and rescans an unfinished line after every read.
+//! Limits on the shape of replies, which the size in bytes does not bound.
+//! redis-rs needs twenty times the memory for a tiny value, and rescans an unfinished line after every read.
 
 /// The maximum length of a RESP line, such as an error message. A bulk string's content is not a line.
 const MAX_LINE_BYTES: usize = 256 * 1024;

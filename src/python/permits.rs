@@ -1,4 +1,4 @@
-//! `_redlock.Permits`, the names of a semaphore's permits.
+//! `_redlock.Permits`: builds the Redis keys of a semaphore's permits once, for all of its calls.
 
 use std::io::Write;
 use std::sync::{Arc, OnceLock};

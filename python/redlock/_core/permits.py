@@ -1,4 +1,4 @@
-"""The names of a semaphore's permits: creating them, and parsing them."""
+"""Caches a semaphore's permits, and parses their names, such as ``exports::rlpermit:2``."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Decides how long ``redlock run`` waits for its job, and when the job is terminated."""
+"""Decides how long ``redlock run`` waits for its job, and when the job is terminated or killed."""
 
 import argparse
 import enum
