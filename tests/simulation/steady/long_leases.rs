@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use redlock::clock::Instant;
 use redlock::engine::renew::run_renewals;
 use redlock::engine::request::Target;
 use redlock::engine::shared_lease::{Listener, SharedLease};
@@ -13,7 +14,7 @@ use tokio::sync::{SetOnce, oneshot};
 use crate::simulation::acquire::acquire;
 use crate::simulation::steady::network::Network;
 use crate::simulation::steady::request;
-use crate::simulation::time::{MS, Nanos, SECOND};
+use crate::simulation::time::{MS, Nanos, SECOND, as_nanos};
 
 struct Unheard;
 
@@ -108,15 +109,19 @@ fn names_are_refreshed_in_batches() {
     }
 }
 
-/// Without all servers, a round does not outlast a reply timeout, but each batch must still get one.
+/// Without all servers, a round does not wait out a stall.
 #[test]
-fn batches_do_not_cost_lease_while_minority_is_down() {
+fn each_batch_gets_its_timeout_while_minority_is_down() {
     let mut holder = Holder::new(3);
+    holder.hold(4, 1, 2); // its frequent renewals take the probes of the failing server
     holder.hold(1, 2001, 6);
     holder.set_round_trip(300 * MS);
     holder.network.servers[0].unreachable_from = Some(0);
-    holder.network.run_until(11 * SECOND);
-    assert_eq!(holder.last_lease().loss(), None);
+    for now in (1..=11).map(Duration::from_secs) {
+        holder.network.run_until(as_nanos(now));
+        let remaining = holder.last_lease().remaining(Instant::from_zero(now));
+        assert!(remaining > Duration::from_millis(2500), "a renewal has failed: {remaining:?} left after {now:?}");
+    }
 }
 
 #[test]
