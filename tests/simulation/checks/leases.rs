@@ -64,9 +64,9 @@ pub struct ExtensionRecord {
     pub lost_at: Instant,
     pub start: Start,
     pub local_start: Instant,
-    /// How many masters had the lock, and how many had ever granted it.
-    pub held_at_start: usize,
-    pub grants_at_start: usize,
+    /// Whether each master had the lock, and how often it had granted it.
+    pub held_at_start: Vec<bool>,
+    pub grants_at_start: Vec<usize>,
     /// The masters that lacked the lock and could say so.
     witnesses: Vec<usize>,
     driver_delay_before: Nanos,
@@ -307,7 +307,7 @@ impl World {
             lost_at: self.history.leases[&op].lease.with(|state| state.lost_at()),
             start: self.start_of_call(client),
             local_start: self.local_time(client),
-            held_at_start: self.count_masters_with(lock_state),
+            held_at_start: self.masters().map(|master| self.has_lock(master, lock_state)).collect(),
             grants_at_start: self.count_grants(op, &lock_state.lock_value),
             witnesses: self.masters().filter(is_witness).collect(),
             driver_delay_before: self.total_driver_delay(client),
