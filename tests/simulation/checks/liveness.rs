@@ -86,7 +86,8 @@ impl World {
             let mut has_slow_caller = false;
             for (op, call) in self.history.ops.iter().enumerate().filter(|(_, call)| call.wait.start == began) {
                 let last_lock_value = call.lock_values.last().unwrap();
-                let got_late_grant = self.count_grants(op, last_lock_value).iter().any(|&count| count > 0) && !call.saw_grant;
+                let got_late_grant =
+                    self.count_grants(op, last_lock_value).iter().any(|&count| count > 0) && !call.saw_grant;
                 let ran_out_of_rounds = call.lock_values.len() as u64 >= MAX_ROUNDS_PER_ATTEMPT;
                 has_slow_caller |= got_late_grant || ran_out_of_rounds;
                 has_winner |= self.history.rounds[last_lock_value].is_acquired;

@@ -23,6 +23,13 @@ fn semaphore(permits: usize) -> Target {
     Target::Any((0..permits).map(|permit| format!("r{permit}").into_bytes()).collect())
 }
 
+/// Returns a network with one server that rejects the queue script.
+fn server_without_queue() -> Network {
+    let mut network = Network::new(1, 1, MS, true);
+    network.servers[0].denies_queue = true;
+    network
+}
+
 /// Adds a client whose `callers` each run a `block` in a loop. Returns the number of blocks so far.
 fn start_loops(network: &mut Network, target: &Target, callers: usize, block: Duration) -> Arc<AtomicU64> {
     let blocks = Arc::<AtomicU64>::default();
@@ -58,13 +65,43 @@ fn busy_semaphore_keeps_up_with_mutex() {
 
 #[test]
 fn busy_process_leaves_permit_for_others_without_queue() {
-    let mut network = Network::new(1, 1, MS, true);
-    network.servers[0].denies_queue = true;
+    let mut network = server_without_queue();
     start_loops(&mut network, &semaphore(3), 10, Duration::from_millis(20));
     network.run_until(SECOND / 2);
     let blocks = start_loops(&mut network, &semaphore(3), 1, Duration::ZERO);
     network.run_until(2 * SECOND);
     assert!(blocks.load(Ordering::Relaxed) > 0);
+}
+
+/// The long job gets the permit that the busy process leaves to the polls, so another must take its place.
+#[test]
+fn long_job_does_not_starve_others_without_queue() {
+    for busy_callers in [4, 15, 50] {
+        let mut network = server_without_queue();
+        start_loops(&mut network, &semaphore(3), busy_callers, Duration::from_millis(20));
+        network.run_until(SECOND / 2);
+        let long_jobs = start_loops(&mut network, &semaphore(3), 1, Duration::from_secs(20));
+        network.run_until(2 * SECOND);
+        assert_eq!(long_jobs.load(Ordering::Relaxed), 1);
+
+        let blocks = start_loops(&mut network, &semaphore(3), 1, Duration::ZERO);
+        network.run_until(5 * SECOND);
+        assert!(blocks.load(Ordering::Relaxed) > 0, "starved beside {busy_callers} busy callers");
+    }
+}
+
+/// Without `MGET`, each poll reads a single permit, so every permit that is left to the polls stands idle for long.
+#[test]
+fn only_one_permit_is_left_idle_without_queue_and_mget() {
+    let mut network = server_without_queue();
+    network.servers[0].denies_mget = true;
+    let blocks = start_loops(&mut network, &semaphore(4), 8, Duration::from_millis(20));
+    network.run_until(4 * SECOND);
+    blocks.store(0, Ordering::Relaxed);
+    network.run_until(8 * SECOND);
+    let blocks_per_permit = 4000 / 23; // a block and its round trips take 23 ms
+    let blocks = blocks.load(Ordering::Relaxed);
+    assert!(blocks > 3 * blocks_per_permit, "{blocks} blocks, at {blocks_per_permit} for each permit");
 }
 
 #[test]

@@ -5,7 +5,11 @@
 //! addition, no lock may have two holders, and the first client's lease on another lock must survive the fault.
 
 mod busy;
+mod cluster;
+mod holder;
+mod hung_shard;
 mod long_leases;
+mod many_names;
 mod network;
 
 use std::collections::BTreeMap;

@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use redlock::engine::Session;
 use redlock::master::endpoint::{Address, Endpoint};
+use redlock::master::event_log::EventLog;
 use redlock::master::shared::SharedMasters;
 use redlock::wire::script::UNTRACK;
 
@@ -18,6 +19,7 @@ use crate::simulation::host::{Action, Actions, Host, Socket, lock};
 use crate::simulation::server::master::{Kind, Master, number};
 use crate::simulation::server::queue_script::QueueCall;
 use crate::simulation::server::resp::{CommandParser, Protocol, invalidate};
+use crate::simulation::steady::cluster;
 use crate::simulation::time::{Clock, Nanos, SECOND, as_nanos};
 
 /// A master, and the faults that affect it.
@@ -29,6 +31,7 @@ pub struct Server {
     pub frozen_until: Nanos,
     pub is_disk_full: bool,
     pub denies_queue: bool,
+    pub denies_mget: bool,
     /// The client whose connections to this server lose all messages.
     pub unreachable_from: Option<usize>,
     /// The connections to notify when a key changes.
@@ -57,8 +60,12 @@ enum Direction {
 
 pub struct Network {
     pub servers: Vec<Server>,
+    /// Whether the servers are the shards of one cluster. Set this before adding a client.
+    pub is_cluster: bool,
     /// One session per client, as with asyncio.
     pub clients: Vec<Session>,
+    /// Indexed by client.
+    pub event_logs: Vec<Arc<EventLog>>,
     /// How many commands the servers have run. The script that ends tracking counts once per key.
     pub commands: u64,
     time: Arc<AtomicU64>,
@@ -84,13 +91,16 @@ impl Network {
                 frozen_until: 0,
                 is_disk_full: false,
                 denies_queue: false,
+                denies_mget: false,
                 unreachable_from: None,
                 tracked: BTreeMap::new(),
             }
         };
         Self {
             servers: (0..servers).map(server).collect(),
+            is_cluster: false,
             clients: Vec::new(),
+            event_logs: Vec::new(),
             commands: 0,
             time,
             random: StdRng::seed_from_u64(seed),
@@ -102,13 +112,18 @@ impl Network {
         }
     }
 
+    /// Returns the length of a client's connection list.
+    pub const fn master_count(&self) -> usize {
+        if self.is_cluster { 1 } else { self.servers.len() }
+    }
+
     /// Adds a client whose connection list starts with the server `first`.
     pub fn add_client(&mut self, first: usize) -> &Session {
         let endpoint = |offset: usize| {
             let port = ((first + offset) % self.servers.len()).try_into().unwrap();
             Arc::new(Endpoint::new(Address::Tcp { host: "master".into(), port }))
         };
-        let endpoints: Vec<_> = (0..self.servers.len()).map(endpoint).collect();
+        let endpoints: Vec<_> = (0..self.master_count()).map(endpoint).collect();
         let masters = SharedMasters::new(&endpoints, Arc::default());
         let clock = Arc::new(Clock::new(&self.time, 0, 0));
         let host = Host {
@@ -121,6 +136,7 @@ impl Network {
             actions: Arc::clone(&self.actions),
         };
         self.timers.push(0);
+        self.event_logs.push(Arc::clone(&masters.event_log));
         self.clients.push(Session::new(&masters, Arc::default(), Arc::default(), Arc::new(host)));
         self.clients.last().unwrap()
     }
@@ -202,6 +218,7 @@ impl Network {
     }
 
     fn serve(&mut self, id: usize, bytes: &[u8]) {
+        let shards = self.is_cluster.then_some(self.servers.len());
         let connection = &mut self.connections[id];
         let server = &mut self.servers[connection.server];
         let mut output = BTreeMap::<usize, Vec<u8>>::new();
@@ -213,6 +230,10 @@ impl Network {
                 b"-MISCONF Redis is unable to persist to disk\r\n".to_vec()
             } else if server.denies_queue && QueueCall::of(&request).is_some() {
                 b"-NOPERM this user has no permissions to run the 'zscore' command\r\n".to_vec()
+            } else if server.denies_mget && request[0] == b"MGET" {
+                b"-NOPERM this user has no permissions to run the 'mget' command\r\n".to_vec()
+            } else if let Some(reply) = shards.and_then(|shards| cluster::reply(&request, connection.server, shards)) {
+                reply
             } else {
                 server.master.execute(&request, &mut connection.protocol).0
             };
