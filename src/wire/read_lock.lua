@@ -6,7 +6,7 @@
 -- leave  Removes a reader, and the lock if no reader is left. Replies 1, or 0 if the caller was not a reader.
 -- read   Replies with the caller's value if the caller is a reader, the writer's if a writer holds the lock, or nil.
 -- list   Replies with the value and remaining time of the next 1,000 readers and of any with the same deadline, and then
---        with the last deadline, or with the writer's value. Instead of a TTL, it takes the previous page's last deadline.
+--        with the last deadline. Without the marker, replies like `read`. Its TTL is the previous page's last deadline.
 -- close  Sets or refreshes the gate, unless it belongs to a writer that has waited at least as long. Replies OK or nil.
 -- open   Removes the gate if it belongs to the caller. Replies 1 or 0.
 local lock, readers, gate = KEYS[1], KEYS[2], KEYS[3]
@@ -44,7 +44,7 @@ local before = tonumber(top[#top])
 local now = before and before - call('pttl', lock) or 0
 local deadline = tonumber(call('zscore', readers, lock_value)) or 0
 local is_reader = before and deadline > now
-if action == 'read' then
+if action == 'read' or action == 'list' and not found then
     return is_reader and lock_value
 elseif action == 'list' then
     -- A renewal only moves a reader to a later deadline, so paging by deadline misses none.

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from redlock import LockLost, QuorumUnavailable, Redlock
+from redlock._core.types import digest
 from redlock._redlock import READ_LOCK_MARKER
 from redlock.testing import MemoryServers
 from support.locks import TTL_MS, held, manager, nothing_left, occupy, take
@@ -139,6 +145,32 @@ def test_orphaned_marker_does_not_stand_for_later_readers(masters):
     nothing_left([server])
     with dlm.rwlock("r").read:
         assert not dlm.force_release("r", holder=marker)
+
+
+@pytest.mark.parametrize("is_followed_by_writer", [False, True])
+def test_reader_that_leaves_during_query_leaves_no_holder(masters, make_proxy, is_followed_by_writer):
+    (server,) = masters(1)
+    proxy = make_proxy(server)
+    proxy.delay_requests = 0.002  # a read fits between the query's two round trips
+    operator, rw, is_over = manager([proxy]), manager([server]).rwlock("r"), threading.Event()
+
+    def read_repeatedly():
+        while not is_over.is_set():
+            with rw.read:
+                time.sleep(0.002)
+            with rw.write if is_followed_by_writer else contextlib.nullcontext():
+                time.sleep(0.002)
+
+    with ThreadPoolExecutor() as pool:
+        reading = pool.submit(read_repeatedly)
+        try:
+            statuses = [operator.status("r") for _ in range(40)]
+            released = [operator.force_release("r", holder=digest(READ_LOCK_MARKER)) for _ in range(20)]
+        finally:
+            is_over.set()
+        reading.result()
+    assert "readers" not in {str(holder) for status in statuses if status for holder in status.holders}
+    assert not any(released)
 
 
 def test_digest_may_be_pasted():
