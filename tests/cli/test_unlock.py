@@ -28,6 +28,24 @@ def test_force_unlock_without_key(masters, run):
     assert run(*urls(servers), "unlock", "--force", "r") == (1, "", "failed: no server held the lock\n")
 
 
+@pytest.mark.parametrize("words", [[], ["--holder", "0" * 16]])
+def test_empty_name_is_usage_error(masters, run_json, words):
+    code, facts = run_json(*urls(masters(1)), "unlock", "--force", "", *words)
+    assert (code, facts["error"], facts["message"]) == (2, "usage", "name must not be empty: ''")
+
+
+@pytest.mark.parametrize(
+    "words",
+    [["unlock", "--force"], ["unlock", "--force", "--holder", "0" * 16], ["unlock", "key"], ["extend", "key", TTL]],
+)
+def test_name_pasted_with_prefix_gets_hint(masters, run, words):
+    servers = masters(1)
+    occupy(servers, "app:r", value="a" * 22)
+    code, _, err = run(*urls(servers), "--prefix=app:", words[0], "app:r", *words[1:])
+    assert (code, held(servers, "app:r")) == (1, [b"a" * 22])
+    assert "so the key app:app:r was checked; did you mean r?\n" in err
+
+
 @pytest.mark.parametrize("answer, code, end", [("y", 0, "ok\n"), ("", 1, "failed\n")])
 def test_force_unlock_prompts_on_terminal(masters, run, monkeypatch, answer, code, end):
     servers = masters(3)

@@ -30,14 +30,19 @@ def status(options: argparse.Namespace) -> int:
         return out.outage(options.name, error.servers)
     if lock is None:
         out.result({"name": options.name, "held": False, "holders": []}, f"{printable(options.name)}: free")
-        if options.prefix and options.name.startswith(options.prefix):  # as pasted from a message
-            key, name = printable(options.prefix + options.name), printable(options.name.removeprefix(options.prefix))
-            out.warn(f"the name already starts with the prefix, so the key {key} was checked; did you mean {name}?")
+        warn_if_name_has_prefix(out, options)
         return FAILURE
     lines = [describe(lock, len(manager.stats().servers))]
     lines += [f"  waiter {number}: {_describe_waiter(each)}" for number, each in enumerate(lock.waiters, start=1)]
     out.result(as_json(lock), "\n".join(lines))
     return SUCCESS
+
+
+def warn_if_name_has_prefix(out: Output, options: argparse.Namespace) -> None:
+    """Explain why no lock was found if the name was pasted from a message, which includes the prefix."""
+    if options.prefix and options.name.startswith(options.prefix):
+        key, name = printable(options.prefix + options.name), printable(options.name.removeprefix(options.prefix))
+        out.warn(f"the name already starts with the prefix, so the key {key} was checked; did you mean {name}?")
 
 
 def list_locks(options: argparse.Namespace) -> int:
