@@ -7,6 +7,7 @@ import dataclasses
 import os
 import signal
 import time
+from pathlib import Path
 from unittest import mock
 
 import fakeredis
@@ -22,6 +23,14 @@ from support.servers import wait_until
 def ids(servers):
     """The ids of the connections to each server."""
     return [[each["id"] for each in server.connections()] for server in servers]
+
+
+def sockets_of(pid):
+    """The local and the remote port of each TCP socket that a process has open, by descriptor."""
+    rows = [line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]]
+    ports = {f"socket:[{row[9]}]": [int(address.split(":")[1], 16) for address in row[1:3]] for row in rows}
+    links = {each.name: Path(os.path.realpath(each)).name for each in Path(f"/proc/{pid}/fd").iterdir()}
+    return {descriptor: ports[link] for descriptor, link in links.items() if link in ports}
 
 
 def lock_and_unlock(dlm, resource="r"):
@@ -132,7 +141,11 @@ def test_forked_child_closes_unused_connections(three):
         os._exit(0)
     try:
         os.close(reads)
-        wait_until(lambda: ids(servers) == [[], [], []])
+        try:
+            wait_until(lambda: ids(servers) == [[], [], []])
+        except TimeoutError:
+            clients = {server: server.connections() for server in servers}
+            pytest.fail(f"first: {first}\nnow: {clients}\nparent: {sockets_of(os.getpid())}\nchild: {sockets_of(pid)}")
         lock_and_unlock(manager(servers))
     finally:
         os.close(writes)
