@@ -13,6 +13,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import redis
@@ -764,8 +765,30 @@ def test_clock_check_reports_skewed_server(offset, level):
 
 
 @pytest.mark.parametrize("slowest, found", [(90, []), (110, [("warning", "a")]), (510, [("error", "a")])])
-def test_latency_check_compares_with_round_timeout(slowest, found):
-    assert judged("latency", Facts("a", round_trips_ms=[1, 1, slowest])) == found
+def test_latency_check_compares_minority_with_reply_timeout(slowest, found):
+    others = [Facts(name, round_trips_ms=[1]) for name in "bc"]
+    assert judged("latency", Facts("a", round_trips_ms=[1, 1, slowest]), *others) == found
+
+
+@pytest.mark.parametrize("count", [1, 2, 3])
+@pytest.mark.parametrize("ttl, level, wait", [(30_000, "warning", "5.0s"), (1_000, "error", "500ms")])
+def test_latency_check_reports_longer_wait_for_needed_server(count, ttl, level, wait):
+    findings = run_check("latency", *(Facts(name, round_trips_ms=[510]) for name in "abc"[:count]), ttl=ttl)
+    assert [(each.level, f"waits up to {wait} " in each.impact) for each in findings] == [(level, True)] * count
+
+
+def test_latency_check_uses_socket_timeout_of_url(masters, run_json):
+    (server,) = masters(1)
+    with mock.patch("redlock.cli.doctor.facts._measure_round_trips", return_value=[3500.0]):
+        _, report = run_json("doctor", "--read-only", f"{server.url}?socket_timeout=3")
+    (finding,) = (each for each in report["findings"] if each["check"] == "latency")
+    assert (finding["level"], "waits up to 3.0s " in finding["impact"]) == ("error", True)
+
+
+@pytest.mark.parametrize("sockets, found", [(1, []), (2, ["2 servers run on the same machine: Unix domain sockets"])])
+def test_server_behind_sentinel_shares_no_machine(sockets, found):
+    facts = [Facts("a", uses_sentinel=True), Facts("b", uses_sentinel=True), *map(Facts, "cd"[:sockets])]
+    assert [each.message for each in run_check("same-machine", *facts) if each.level != "ok"] == found
 
 
 def test_clock_check_blames_local_clock_if_servers_agree():

@@ -9,14 +9,14 @@ from redlock._core.types import digest
 from redlock._redlock import Operation
 
 # The digests of the lock value and the Redis key of each enclosing `redlock run`.
-_ENCLOSING_RUNS = frozenset(os.environ.get("REDLOCK_HOLDERS", "").split())
+ENCLOSING_RUNS = tuple(os.environ.get("REDLOCK_HOLDERS", "").split())
 
 
 def warn_if_enclosed(route: BaseRoute, refused: Operation, name: Any) -> None:
     """Warn, once per lock, if enclosing runs hold one of the refused names, or all permits of a semaphore."""
-    if not _ENCLOSING_RUNS:
+    if not ENCLOSING_RUNS:
         return
-    is_enclosing = (digest(key) in _ENCLOSING_RUNS for key in refused.permits or refused.names)
+    is_enclosing = (digest(key) in ENCLOSING_RUNS for key in refused.permits or refused.names)
     is_blocked = all(is_enclosing) if refused.permits else any(is_enclosing)
     if is_blocked:
         warn_once(

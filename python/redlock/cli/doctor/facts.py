@@ -17,9 +17,10 @@ import redis
 from redis.connection import SSLConnection
 
 from redlock import Redlock
+from redlock._clients.redis_py.clients import create_client
 from redlock._clients.redis_py.endpoints import name_of
 from redlock._clients.redis_py.redaction import error_text
-from redlock._redlock import Operation
+from redlock._redlock import FAILOVER_CHANNELS, Operation
 from redlock.cli import servers
 from redlock.cli.doctor.flushes import find_flushes_beside_data
 from redlock.cli.doctor.probes import create_probes, sentinels_of
@@ -64,7 +65,6 @@ _ARGUMENTS = {
     **dict.fromkeys(("pexpire", "zrank", "zrem", "zscore"), "KEY 60000"),
     **dict.fromkeys(("getrange", "zadd", "zcount", "zrange", "zrangebyscore", "zremrangebyscore"), "KEY 0 0"),
 }
-_FAILOVER_CHANNELS = ("+switch-master", "+promoted-slave")  # must match src/master/sentinel.rs
 
 
 @dataclass
@@ -77,6 +77,7 @@ class Facts:
         is_tls_verified: whether the server's certificate and host name are verified; ``None`` without TLS.
         has_password: whether the URL includes a password.
         uses_sentinel: whether the server is discovered through Sentinel.
+        socket_timeout: the ``socket_timeout`` in the URL, in seconds.
         error: why the server could not be queried; ``None`` if the server responded.
         info: the fields returned by INFO.
         config: the settings returned by CONFIG GET.
@@ -99,6 +100,7 @@ class Facts:
     is_tls_verified: bool | None = None
     has_password: bool = False
     uses_sentinel: bool = False
+    socket_timeout: float | None = None
     error: str | None = None
     info: dict[str, Any] = field(default_factory=dict)
     config: dict[str, str] | None = None
@@ -154,6 +156,7 @@ def collect_facts(options: argparse.Namespace) -> list[Facts]:
             facts.round_trips_ms = _measure_round_trips(client, name, options.samples)
             _measure_clock_offset(facts, client)
             manager = Redlock([url], retry_count=1, retry_delay=0.001)
+            facts.socket_timeout = _find_socket_timeout(url)
             if facts.is_tls_verified is not None:
                 facts.is_delegated = _falls_back_to_redis_py(manager, name)
             if facts.info and "flush" not in options.ignore:
@@ -162,6 +165,12 @@ def collect_facts(options: argparse.Namespace) -> list[Facts]:
                 facts.test_lock_errors = _run_test_lock(manager, name, options.ttl)
         client.close()
     return all_facts
+
+
+def _find_socket_timeout(url: str) -> float | None:
+    client: Any = create_client(url)  # a probe's own timeout is capped
+    timeout: float | None = client.connection_pool.connection_kwargs.get("socket_timeout")
+    return timeout
 
 
 def _query_server(client: Any, name: str, *, read_only: bool) -> Facts:
@@ -309,7 +318,7 @@ def _find_denied_subscriptions(sentinel: Any) -> list[str]:
     """Return the ACL rules that the user lacks to subscribe. Without the command, the channels can't be tested."""
     rules = []
     with sentinel, sentinel.pubsub() as subscriber:
-        for channel in _FAILOVER_CHANNELS:
+        for channel in FAILOVER_CHANNELS:
             subscriber.subscribe(channel)
             try:
                 subscriber.parse_response(block=False, timeout=TIMEOUT)

@@ -4,11 +4,12 @@ import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from redlock._redlock import REPLY_TIMEOUT, STALL_TIMEOUT, majority
+from redlock.cli.doctor.facts import Facts
 from redlock.cli.doctor.findings import Deployment, Finding, unknown_finding
 from redlock.cli.durations import format_duration, percentile
 
-# The longest that a round waits for an unresponsive server; see src/engine/round.rs.
-ROUND_TIMEOUT_MS = 500
+REPLY_TIMEOUT_MS = REPLY_TIMEOUT * 1000
 CLOCK_WARNING_MS = 1_000
 CLOCK_ERROR_MS = 60_000  # fencing tokens tolerate less than a minute of skew
 
@@ -50,12 +51,12 @@ def check_clock(deployment: Deployment) -> Iterator[Finding]:
 
 
 def check_latency(deployment: Deployment) -> Iterator[Finding]:
-    timeout = min(deployment.ttl_ms / 2, ROUND_TIMEOUT_MS)
     for server in deployment.reachable:
+        timeout = min(deployment.ttl_ms / 2, _reply_timeout(server, deployment) * 1000)
         p99 = percentile(server.round_trips_ms, 99)
         if p99 is None:
             yield unknown_finding("latency", server, "GET is not allowed")
-        elif p99 > timeout / 5:
+        elif p99 > min(timeout, REPLY_TIMEOUT_MS) / 5:
             yield Finding(
                 "latency",
                 "error" if p99 > timeout else "warning",
@@ -66,3 +67,11 @@ def check_latency(deployment: Deployment) -> Iterator[Finding]:
                 "for a reply, and slow replies reduce the lock's validity",
                 "check SLOWLOG for slow commands, or run the clients closer to the server",
             )
+
+
+def _reply_timeout(server: Facts, deployment: Deployment) -> float:
+    """Return how many seconds a call waits for ``server``, which is longer if the majority needs its vote."""
+    others = [each for each in deployment.reachable if each is not server]
+    fast_others = sum((percentile(each.round_trips_ms, 99) or 0) <= REPLY_TIMEOUT_MS for each in others)
+    is_needed = fast_others < majority(len(deployment.servers))
+    return server.socket_timeout or (STALL_TIMEOUT if is_needed else REPLY_TIMEOUT)

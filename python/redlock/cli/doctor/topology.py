@@ -50,12 +50,10 @@ def check_same_server(deployment: Deployment) -> Iterator[Finding]:
 def check_same_machine(deployment: Deployment) -> Iterator[Finding]:
     by_host: dict[str, list[str]] = defaultdict(list)
     for server in deployment.servers:
-        host = "Unix domain sockets" if server.host is None else server.host
-        by_host[host].append(server.name)
+        if not server.uses_sentinel:  # such a server may be on any machine
+            by_host[server.host or "Unix domain sockets"].append(server.name)
     for host, names in by_host.items():
-        # Servers behind Sentinel have no host either, but may be on any machine.
-        all_use_sentinel = all(server.uses_sentinel for server in deployment.servers if server.name in names)
-        if len(names) > 1 and not all_use_sentinel:
+        if len(names) > 1:
             yield Finding(
                 "same-machine",
                 "warning",

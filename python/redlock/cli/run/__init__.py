@@ -18,9 +18,10 @@ from redlock import (
     Redlock,
     Semaphore,
 )
+from redlock._core.enclosing import ENCLOSING_RUNS
 from redlock._core.exceptions import describe_loss
 from redlock._core.types import digest
-from redlock._redlock import now, printable
+from redlock._redlock import NOTICE_PART, now, printable
 from redlock.cli import servers
 from redlock.cli.internals import mark_supervised, route_of, state_of
 from redlock.cli.output import CONTENDED, OUTAGE, USAGE, ErrorCode, Output, describe_outage, shell_exit_code
@@ -36,8 +37,8 @@ LOST = 76  # also used when --max-hold elapses
 NOT_RUNNABLE = 126
 NOT_FOUND = 127
 
-# A lease is reported lost up to 6% of its TTL before `max_hold` elapses: 1% for drift and 5% as notice (src/lease.rs).
-_EARLY_LOSS = 0.07
+# The part of its TTL by which a lease can be reported lost before `max_hold` elapses: drift, notice and a margin.
+_EARLY_LOSS = Redlock.clock_drift_factor + 1 / NOTICE_PART + 0.01
 
 
 def run(options: argparse.Namespace) -> int:
@@ -89,8 +90,7 @@ def _permit_count(options: argparse.Namespace) -> int:
 
 def _reload_signals() -> list[int]:
     """Return the signals that ask a program to reload or to reopen its logs. A standby must outlive them."""
-    is_nested = "REDLOCK_HOLDERS" in os.environ  # the enclosing `redlock run` may have a terminal
-    if is_nested or has_controlling_terminal():
+    if ENCLOSING_RUNS or has_controlling_terminal():  # an enclosing `redlock run` may have a terminal
         return [signal.SIGUSR1, signal.SIGUSR2]  # SIGHUP means that the terminal was closed
     return [signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP]
 
@@ -165,9 +165,8 @@ def _describe_conflict(manager: Redlock, options: argparse.Namespace, *, show_ho
     Redis is only queried with ``show_holder`` or inside another ``redlock run``, because a slow server would delay the
     start of the wait.
     """
-    enclosing_digests = os.environ.get("REDLOCK_HOLDERS", "").split()
     summary = "the lock has an active or waiting writer" if options.shared else CONTENDED
-    if not enclosing_digests and not show_holder:
+    if not ENCLOSING_RUNS and not show_holder:
         return summary
     try:
         status = manager.status(servers.lock_name(options))
@@ -175,7 +174,7 @@ def _describe_conflict(manager: Redlock, options: argparse.Namespace, *, show_ho
         return summary
 
     holders = [each for each in (status.holders if status else ()) if each.permit <= _permit_count(options)]
-    is_enclosing = any(holder.digest in enclosing_digests for holder in holders)
+    is_enclosing = any(holder.digest in ENCLOSING_RUNS for holder in holders)
     if options.shared and holders and holders[0].state == "shared":  # readers do not block each other
         return "the lock has a waiting writer" + (
             ", which waits for an enclosing `redlock run`" if is_enclosing else ""
@@ -222,7 +221,7 @@ def _run_child(out: Output, lease: Lease, options: argparse.Namespace, signals: 
 def _child_environment(lease: Lease, options: argparse.Namespace) -> dict[str, str]:
     lock_value = lease.key.decode()
     key = state_of(lease).names[0]
-    holders = f"{digest(lease.key)} {digest(key)} {os.environ.get('REDLOCK_HOLDERS', '')}".strip()
+    holders = " ".join([digest(lease.key), digest(key), *ENCLOSING_RUNS])
     environment = {**os.environ, "REDLOCK_NAME": options.name, "REDLOCK_KEY": lock_value, "REDLOCK_HOLDERS": holders}
     for inherited in ("REDLOCK_TOKEN", "REDLOCK_PERMIT"):  # from an enclosing `redlock run`
         environment.pop(inherited, None)
