@@ -9,6 +9,7 @@ import sys
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 
@@ -254,3 +255,14 @@ def test_failed_multi_name_attempt_waits_for_rollback(interface, masters, make_p
     occupy([server])
     assert not interface.manager([with_long_timeout(proxy)]).mutex(["q", "r"]).acquire(blocking=False)
     assert server.keys() == {b"r"}
+
+
+@pytest.mark.parametrize("convert", [float, lambda seconds: timedelta(seconds=seconds)], ids=["number", "timedelta"])
+def test_very_long_timeout_is_accepted_up_to_threading_limit(convert):
+    mutex = Redlock(MemoryServers()).mutex("r")
+    with pytest.raises(OverflowError, match="timeout must be at most"):
+        mutex.acquire(timeout=convert(1e13))
+    assert mutex.acquire(timeout=convert(2e9))
+    lost = mutex.lease.lost
+    mutex.release()
+    assert not lost.wait(convert(2e9))

@@ -4,12 +4,15 @@ import re
 from collections.abc import Awaitable, Callable, Mapping
 from inspect import Parameter
 from types import FunctionType
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, cast
 from uuid import UUID
 
 from redlock._core.callables import is_deferred, parameters_of
 from redlock._core.types import Per, as_text
 from redlock._redlock import encode, lock_name, printable, short_repr
+
+if TYPE_CHECKING:
+    from redlock._core.mutex import BaseMutex
 
 L = TypeVar("L")
 T = TypeVar("T")
@@ -48,6 +51,7 @@ class BaseDecorator(Generic[L]):
         self._name = name
         self._per = per
         self._skips = skips
+        self._has_warned_of_nesting = False
         self._lock = create_lock(name)  # also validates the name and the options
 
         if per is not None and not callable(per):
@@ -107,6 +111,11 @@ class BaseDecorator(Generic[L]):
         stem = lock_name(self._name)
         name = encode("name", stem) + b":" + encode("per", suffix)
         return self._create_lock(name.decode() if isinstance(stem, str) else name)
+
+    def _on_skip(self, lock: L) -> None:
+        """Warn if a skipped call's own caller holds ``lock``, but only once, however many names ``per`` returns."""
+        if not self._has_warned_of_nesting and cast("BaseMutex[Any]", lock)._warn_if_nested():
+            self._has_warned_of_nesting = True
 
 
 def _suggest_arguments(template: str, field: re.Match[str], parameters: Mapping[str, Parameter]) -> str:

@@ -4,14 +4,11 @@ import functools
 import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar
 
 from redlock._core.callables import SuspendingKind, suspending_kind
 from redlock._core.decorator import BaseDecorator, check_finished, check_lockable
 from redlock._core.exceptions import LockContended
-
-if TYPE_CHECKING:
-    from redlock._core.mutex import BaseMutex
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -36,7 +33,7 @@ class Decorator(BaseDecorator[AbstractContextManager[object]]):
             except LockContended:
                 if lease or not self._skips:  # with a lease, the error came from a lock inside the function
                     raise
-            cast("BaseMutex[Any]", lock)._warn_if_nested()
+            self._on_skip(lock)
             return None
 
         return wrapper

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable
+from datetime import timedelta
 
 from redlock._core.loss import BaseLoss
 from redlock._core.types import Seconds
@@ -23,9 +24,10 @@ class Loss(BaseLoss[Callable[[float], None]]):
         Returns:
             ``True`` if the lease is lost; ``False`` if it was released or the timeout elapsed.
         """
-        if not isinstance(timeout, (int, float)):
-            timeout = math.inf if timeout is None else seconds("timeout", timeout)
-        deadline = now() + timeout
+        number: object = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+        if not isinstance(number, (int, float)):
+            number = math.inf if timeout is None else seconds("timeout", timeout)
+        deadline = now() + number
 
         while not self._lease._check_ended() and (remaining := deadline - now()) > 0:
             self._wait_for_end(remaining)  # loop, because the lease may have been extended in the meantime
