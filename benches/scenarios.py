@@ -27,6 +27,12 @@ POSTGRES = Library("PostgreSQL", "postgres")
 ASYNC_BLOCKS = Library(OURS, "async_mutex"), REDIS_PY._replace(adapter="async_redis_py")
 GREENLETS = Library(OURS, "gevent_lock"), Library("redlock-py", "gevent_lock", ".venvs/redlock-py-gevent")
 
+EXPORTERS = {
+    "Prometheus": "prometheus",
+    "Prometheus in multiprocess mode": "prometheus_multiprocess",
+    "OpenTelemetry": "otel",
+}
+
 ROUND_TRIP = 0.01  # seconds
 WARM_UP = 1.0  # seconds in which callers connect and queues fill
 TURNS, TURN = 20, 0.06  # how often, and for how many seconds, each library acquires a free lock
@@ -69,6 +75,13 @@ def held() -> Iterator[Row]:
     """Measure the cost of one more lease for a caller that already holds many."""
     for leases in 1000, 20_000:
         yield Row(f"Empty `with` block while holding {leases:,} leases", _take_turns([*MUTEXES], 1, 0, leases=leases))
+
+
+def metrics() -> Iterator[Row]:
+    """Measure what each exporter adds to a block."""
+    for exporter, adapter in EXPORTERS.items():
+        libraries = [MUTEXES[0], Library(f"{OURS} instrumented", adapter)]
+        yield Row(f"Empty `with` block, {exporter}", _take_turns(libraries, 1, 0))
 
 
 def _take_turns(
@@ -259,4 +272,6 @@ def _rate(calls: list[Call], begin: float) -> Cell:
     return Cell(rate, f"{rate:.0f}/s")
 
 
-SCENARIOS = {scenario.__name__: scenario for scenario in (free, held, outage, contention, simultaneous, rollout, load)}
+SCENARIOS = {
+    scenario.__name__: scenario for scenario in (free, held, metrics, outage, contention, simultaneous, rollout, load)
+}

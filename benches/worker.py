@@ -17,7 +17,9 @@ import contextlib
 import inspect
 import json
 import logging
+import os
 import random
+import tempfile
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -45,6 +47,32 @@ class LockError(Exception):
 def mutex(urls: list[str], name: str, timeout: float, manager: str = "Redlock") -> Block:
     """Use `with dlm.mutex(name)`. The managers of a process share their connections."""
     return partial(getattr(import_module("redlock"), manager)(urls).mutex, name, timeout=timeout)
+
+
+def prometheus(urls: list[str], name: str, timeout: float) -> Block:
+    """Use a mutex whose manager exports its metrics to Prometheus."""
+    dlm = import_module("redlock").Redlock(urls)
+    import_module("redlock.prometheus").instrument(dlm, group=str.upper)
+    return partial(dlm.mutex, name, timeout=timeout)
+
+
+def prometheus_multiprocess(urls: list[str], name: str, timeout: float) -> Block:
+    """Do the same in multiprocess mode."""
+    with tempfile.TemporaryDirectory() as directory:
+        os.environ["PROMETHEUS_MULTIPROC_DIR"] = directory
+        block = prometheus(urls, name, timeout)
+        with block():  # opens the files, which then outlive their directory
+            return block
+
+
+def otel(urls: list[str], name: str, timeout: float) -> Block:
+    """Use a mutex whose manager records spans and metrics in OpenTelemetry's SDK, which sends them nowhere."""
+    dlm, sdk = import_module("redlock").Redlock(urls), "opentelemetry.sdk"
+    tracers = import_module(f"{sdk}.trace").TracerProvider()
+    reader = import_module(f"{sdk}.metrics.export").InMemoryMetricReader()
+    meters = import_module(f"{sdk}.metrics").MeterProvider([reader])
+    import_module("redlock.otel").instrument(dlm, tracers, meters, group=str.upper)
+    return partial(dlm.mutex, name, timeout=timeout)
 
 
 def busy(urls: list[str], name: str, timeout: float, manager: str = "Redlock") -> Block:
@@ -145,6 +173,7 @@ ADAPTERS: dict[str, Callable[[list[str], str, float], Block]] = {
     "async_busy": partial(busy, manager="AsyncRedlock"),
     "gevent_busy": busy,
     "gevent_lock": lock,
+    **{adapter.__name__: adapter for adapter in (prometheus, prometheus_multiprocess, otel)},
     **{
         adapter.__name__: adapter
         for adapter in (mutex, busy, lock, async_lock, redis_py, async_redis_py, python_redis_lock, pottery, postgres)

@@ -10,7 +10,7 @@
 >>> manager.hooks = [*manager.hooks, log]
 
 Set ``Redlock.hooks = [log]`` to install hooks for every ``Redlock`` that does not have its own, and likewise
-``AsyncRedlock.hooks``. See :mod:`redlock.otel` for a ready-made OpenTelemetry hook.
+``AsyncRedlock.hooks``. See :mod:`redlock.prometheus` and :mod:`redlock.otel` for ready-made hooks.
 """
 
 from collections.abc import Iterator, Sequence
@@ -36,8 +36,8 @@ class Call:
         names: The lock names, as passed by the caller: without the manager's prefix or a semaphore's permit number.
         ttl: The lock's TTL in seconds, or ``None`` for a release.
         outcome: ``"acquired"``, ``"extended"``, ``"released"``, or the ``reason`` of a
-            :class:`~redlock.CannotObtainLock` or :class:`~redlock.LockLost`. ``None`` while the operation is running,
-            after an exception, or if no server was contacted.
+            :class:`~redlock.CannotObtainLock` or :class:`~redlock.LockLost`. The release of a lost lease has the reason
+            of that loss. ``None`` while the operation is running, after an exception, or if no server was contacted.
         attempts: The number of attempts made.
         queue_place: The call's initial position in the wait queue, or 0 if it did not join the queue.
         failed: An ``(address, error message)`` pair for each server that could not be used.

@@ -71,8 +71,8 @@ class Application:
 @pytest.fixture
 def start():
     def start_application(servers, **settings):
-        (exporter,) = (block.code for block in pages.blocks(GUIDE) if "prometheus_client" in block.code)
-        exporter = exporter.replace('os.environ["REDIS_URL"]', "sys.argv[1], **settings").replace("=1)", "=0.02)")
+        (exporter,) = (block.code for block in pages.blocks(GUIDE) if "prometheus.instrument" in block.code)
+        exporter = exporter.replace('os.environ["REDIS_URL"]', "sys.argv[1], **settings")
         urls = ",".join(server.url for server in servers)
         program = Program(f"settings = {settings}\n{exporter}{APPLICATION}", urls, timeout=150)
         return Application(programs.enter_context(program))

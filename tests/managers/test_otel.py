@@ -11,7 +11,7 @@ import time
 import uuid
 import weakref
 from concurrent.futures import ThreadPoolExecutor
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock, patch
 
 import pytest
 from opentelemetry.sdk.metrics import Meter, MeterProvider
@@ -20,10 +20,23 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from redlock import CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock, otel
+from redlock import CannotObtainLock, Lease, LockContended, LockLost, QuorumUnavailable, Redlock, otel
 from support import loops, programs
 from support.clients import also_through_delegates
-from support.locks import TTL_MS, TTL_SECONDS, amanager, atake, flush, held, manager, nothing_left, take, warm
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL_MS,
+    TTL_SECONDS,
+    amanager,
+    atake,
+    flush,
+    held,
+    manager,
+    nothing_left,
+    occupy,
+    take,
+    warm,
+)
 from support.scripted import NIL
 from support.servers import wait_until
 
@@ -33,11 +46,11 @@ class Collected:
 
     def __init__(self, *managers, **options):
         self.exporter, self.reader = InMemorySpanExporter(), InMemoryMetricReader()
-        tracers = TracerProvider(shutdown_on_exit=False)
-        tracers.add_span_processor(SimpleSpanProcessor(self.exporter))
+        self.tracers = TracerProvider(shutdown_on_exit=False)
+        self.tracers.add_span_processor(SimpleSpanProcessor(self.exporter))
         self.meters = MeterProvider([self.reader], shutdown_on_exit=False)
         for dlm in managers:
-            otel.instrument(dlm, tracers, self.meters, **options)
+            otel.instrument(dlm, self.tracers, self.meters, **options)
 
     def spans(self, operation="acquire"):
         return tuple(span for span in self.exporter.get_finished_spans() if span.name == f"redlock.{operation}")
@@ -83,7 +96,7 @@ def test_span_records_acquire_outcome(servers, dlm):
         take(dlm, "r", ttl=TTL_SECONDS, renew=False, timeout=0)
     _, contended, unavailable = collected.spans()
     assert contended.attributes["redlock.outcome"] == "contended"
-    assert not contended.status.is_ok
+    assert contended.status.is_unset
     assert unavailable.attributes["redlock.outcome"] == "unavailable"
     votes = [event for event in unavailable.events if event.name == "redlock.vote"]
     assert [event.attributes["redlock.server"] for event in votes] == [f"127.0.0.1:{s.port}/0" for s in servers[1:]]
@@ -145,7 +158,7 @@ def test_metrics_include_garbage_collected_managers(servers):
     assert (before["redlock.held",], before["redlock.calls", "acquired"]) == (5, 6)
     del first
     gc.collect()
-    assert collected.metrics() == before
+    assert collected.metrics() == before | {("redlock.hold.age",): ANY}
     for lease in leases:
         lease.release()
 
@@ -156,6 +169,7 @@ def test_failed_span_has_error_type(masters):
     collected = Collected(dlm)
     assert dlm.lock("r", TTL_MS)
     assert not dlm.lock("r", TTL_MS)
+    assert not dlm.mutex("r").acquire(timeout=0.05)
     server.kill()
     assert not dlm.lock("r", TTL_MS)
     for error in (KeyError, subprocess.SubprocessError):
@@ -163,8 +177,8 @@ def test_failed_span_has_error_type(masters):
         with pytest.raises(error):
             dlm.lock("r", TTL_MS)
     types = [span.attributes.get("error.type") for span in collected.spans()]
-    assert types == [None, "contended", "unavailable", "KeyError", "subprocess.SubprocessError"]
-    assert [span.status.is_ok for span in collected.spans()] == [True, False, False, False, False]
+    assert types == [None, None, "timeout", "unavailable", "KeyError", "subprocess.SubprocessError"]
+    assert [span.status.is_ok for span in collected.spans()] == [True, True, False, False, False, False]
 
 
 def test_failing_gauge_counts_each_server_once(servers):
@@ -217,6 +231,26 @@ os.wait()
 say(acquired(), kept.stats().acquired)
 """
     assert programs.run(COUNTED + source, masters(1)[0].url).splitlines() == ["2", "0 0", "1 1", "2 1"]
+
+
+@pytest.mark.linux("fork")
+def test_forked_child_exports_no_negative_delta(masters):
+    source = """
+from opentelemetry.sdk.metrics import ObservableCounter
+from opentelemetry.sdk.metrics.export import AggregationTemporality
+
+reader = InMemoryMetricReader({ObservableCounter: AggregationTemporality.DELTA})
+dlm = Redlock([sys.argv[1]])
+otel.instrument(dlm, meter_provider=MeterProvider([reader], shutdown_on_exit=False))
+for count in 5, 2, 1:
+    for _ in range(count):
+        dlm.unlock(dlm.lock("r", 20_000))
+    say(acquired(reader), acquired(reader))
+    if fork():
+        os.wait()
+        break
+"""
+    assert programs.run(COUNTED + source, masters(1)[0].url).splitlines() == ["5 0", "2 0", "1 0"]
 
 
 @pytest.mark.parametrize(
@@ -374,7 +408,85 @@ def test_each_manager_is_timed_once_with_its_latest_group(servers):
     assert elsewhere.durations() == {(WAIT, "acquired"): 1}
 
 
-def test_finalizer_does_not_record_a_duration(dlm):
+def test_second_call_replaces_spans_of_same_provider_only(dlm):
+    collected, elsewhere = Collected(dlm), Collected(dlm)
+    otel.instrument(dlm, collected.tracers, collected.meters)
+    for _ in range(2):
+        otel.instrument(dlm)
+    assert dlm.lock("r", TTL_MS)
+    assert (len(collected.spans()), len(elsewhere.spans()), len(dlm.hooks)) == (1, 1, 6)
+
+
+def test_age_of_oldest_hold_is_reported_by_group(masters, interface):
+    dlm = interface.manager(masters(1), prefix="app:")
+    early = take(dlm, "a:early")
+    collected = Collected(dlm, group={"a:early": "a", "a:late": "a", "s": "s"}.get)
+    time.sleep(0.02)
+    started = time.monotonic()
+    assert dlm.lock("plain", TTL_MS)
+    first, second = (dlm.semaphore("s", 2).acquire() for _ in range(2))
+    first.release()
+    late = take(dlm, "a:late")
+
+    def ages():
+        return {key[1:]: value for key, value in collected.metrics().items() if key[0] == "redlock.hold.age"}
+
+    before = ages()
+    assert before.keys() == {("a",), ("s",)}
+    assert before["a",] - 0.02 > before["s",] > 0
+    early.release()
+    assert 0 < ages()["a",] < time.monotonic() - started
+    assert ages()["s",] > before["s",]
+    late.release()
+    second.release()
+    assert ages() == {("a",): 0, ("s",): 0}
+
+
+def test_age_covers_restored_key_but_does_not_tell_holder(masters):
+    (server,) = masters(1)
+    dlm = manager([server])
+    collected = Collected(dlm)
+    with pytest.raises(LockLost), dlm.mutex("r"):
+        server.restart()
+        wait_until(lambda: server.get("r"), HANG_TIMEOUT)
+        with patch.object(Lease, "_on_holder_told") as tell:
+            metrics = collected.metrics()
+        assert (metrics["redlock.held",], metrics["redlock.hold.age",] > 0, tell.called) == (0, True, False)
+    assert collected.metrics()["redlock.hold.age",] == 0
+
+
+@pytest.mark.linux("SIGALRM")
+@pytest.mark.one_python
+def test_signal_handler_may_release_while_sdk_records():
+    """The signal arrives at each line in turn that the SDK's metrics run for another release."""
+    source = """
+dlm = Redlock.from_url("memory://")
+otel.instrument(dlm, meter_provider=provider)
+signal.signal(signal.SIGALRM, lambda *_: inner.release())
+
+def trace(frame, *_):
+    global lines_left
+    if "sdk/metrics" in frame.f_code.co_filename:
+        if not (lines_left := lines_left - 1):
+            signal.raise_signal(signal.SIGALRM)
+        return trace
+
+for line in range(1, 1000):
+    outer, inner, lines_left = take(dlm, "outer"), take(dlm, "inner"), line
+    sys.settrace(trace)
+    outer.release()
+    sys.settrace(None)
+    inner.release()
+    if lines_left > 0:
+        break
+(scope,) = reader.get_metrics_data().resource_metrics[0].scope_metrics
+(holds,) = (metric.data.data_points[0].count for metric in scope.metrics if metric.name == "redlock.hold.duration")
+say(line > 20, holds == 2 * line)
+"""
+    assert programs.run(COUNTED + source) == "True True\n"
+
+
+def test_finalizer_leaves_its_duration_to_next_call(dlm):
     """The garbage collector may run while its thread holds one of the SDK's locks, which are not reentrant."""
     collected = Collected(dlm)
 
@@ -389,6 +501,8 @@ def test_finalizer_does_not_record_a_duration(dlm):
     gc.collect()
     assert len(collected.spans("release")) == 1
     assert collected.durations() == {(WAIT, "acquired"): 1}
+    assert dlm.lock("r", TTL_MS)
+    assert collected.durations() == {(WAIT, "acquired"): 2, (HOLD,): 1}
 
 
 def test_opentelemetry_without_bucket_advice_works(dlm, monkeypatch, caplog):
@@ -401,7 +515,7 @@ def test_opentelemetry_without_bucket_advice_works(dlm, monkeypatch, caplog):
     collected = Collected(dlm)
     assert dlm.lock("r", TTL_MS)
     assert collected.durations() == {(WAIT, "acquired"): 1}
-    assert caplog.text.count("upgrade opentelemetry") == 1
+    assert caplog.text.count("upgrade opentelemetry-api and -sdk to 1.32") == 1
 
 
 # -- a processor that raises -------------------------------------------------------------------------------------------
@@ -596,6 +710,41 @@ def test_lost_lease_is_held_until_its_release(masters, interface):
         lease.release()
     assert calls[-1].outcome == "expired"
     assert calls[-1].held_for > 0.009
+
+
+def restart_and_await_restoration(server, _lease):
+    server.restart()
+    wait_until(lambda: server.get("r"), HANG_TIMEOUT)
+
+
+def outlast_max_hold(server, lease):
+    server.admin.pexpire("r", TTL_MS)  # so that the release still finds the key
+    wait_until(lambda: lease.lost, HANG_TIMEOUT)
+
+
+def take_over(server, lease):
+    occupy([server])
+    with pytest.raises(LockLost):
+        lease.extend()
+
+
+@pytest.mark.parametrize(
+    "lose, options, reason",
+    [
+        (restart_and_await_restoration, {}, "expired"),
+        pytest.param(outlast_max_hold, {"max_hold": 1}, "expired", marks=pytest.mark.timing),
+        (take_over, {}, "taken over"),
+    ],
+)
+def test_release_of_lost_lease_reports_reason_of_loss(masters, interface, lose, options, reason):
+    (server,) = masters(1)
+    dlm, calls = interface.manager([server]), []
+    dlm.hooks = [calls.append]
+    collected = Collected(dlm)
+    with pytest.raises(LockLost) as caught, dlm.mutex("r", **options) as lease:
+        lose(server, lease)
+    (span,) = collected.spans("release")
+    assert caught.value.reason == calls[-1].outcome == span.attributes["error.type"] == reason
 
 
 def test_hold_is_reported_once_and_ends_when_release_is_called(masters):

@@ -26,7 +26,9 @@ def start(adapter, server):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("adapter", ["mutex", "async_mutex", "lock", "async_lock", "redis_py"])
+@pytest.mark.parametrize(
+    "adapter", ["mutex", "async_mutex", "lock", "async_lock", "redis_py", "prometheus_multiprocess", "otel"]
+)
 def test_adapter_acquires_and_releases_lock(masters, adapter):
     (server,) = masters(1)
     with start(adapter, server) as worker:

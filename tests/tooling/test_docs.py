@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import redlock
-from redlock import instrumentation, otel, testing
+from redlock import instrumentation, otel, prometheus, testing
 from support.pages import blocks, run
 from support.tools import require_modules
 
@@ -75,10 +75,10 @@ def test_blocks_share_state_and_use_named_servers(masters, tmp_path):
     assert [server.get("r") is None for server in servers] == [True, False]
 
 
-@pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.py")), ids=lambda path: path.name)
+@pytest.mark.parametrize("example", sorted((ROOT / "examples").glob("*.*")), ids=lambda path: path.name)
 def test_recipe_shows_or_links_to_example(example):
     """An include directive would show no code in a checkout or on GitHub."""
-    pattern = rf'^```python title="examples/{re.escape(example.name)}"\n(.*?)^```$'
+    pattern = rf'^```\w+ title="examples/{re.escape(example.name)}"\n(.*?)^```$'
     pages = "".join(page.read_text() for page in PAGES.values())
     copies = re.findall(pattern, pages, re.MULTILINE | re.DOTALL)
     is_linked = f"](../examples/{example.name})" in pages
@@ -168,7 +168,7 @@ def reference():
 
 def test_reference_covers_public_api(reference):
     shown = re.findall(r'<h\d id="(redlock[\w.]+)"', reference)
-    modules = (redlock, instrumentation, otel, testing)
+    modules = (redlock, instrumentation, otel, prometheus, testing)
     missing = {name for module in modules for name in public_names(module)} - set(shown)
     assert {name.replace(".AsyncRedlock.", ".Redlock.") for name in missing} - set(shown) == set()
 

@@ -36,7 +36,7 @@ class Stats:
             background.
         held: The number of leases currently held.
         waiting: The number of calls currently waiting for a lock, across all managers in this process that use the same
-            servers.
+            servers. A call counts once its first attempt has failed, which can take five seconds if a server hangs.
         servers: The health of each server, in connection list order.
     """
 

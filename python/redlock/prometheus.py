@@ -1,0 +1,184 @@
+"""Prometheus metrics. Requires the ``redlock-rs[prometheus]`` extra.
+
+>>> from redlock import Redlock, prometheus
+>>> manager = Redlock.from_url("redis://localhost")
+>>> prometheus.instrument(manager)
+"""
+
+import atexit
+import collections
+import functools
+import os
+import weakref
+from collections.abc import Callable
+
+from redlock import AsyncRedlock, Redlock
+from redlock._core.metrics import OUTCOMES, Exporter, Hold, Wait, check_group
+from redlock._core.publisher import Publisher
+
+try:
+    from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram, Metric, values
+except ModuleNotFoundError as error:
+    message = "redlock.prometheus requires prometheus-client: pip install 'redlock-rs[prometheus]'"
+    raise ModuleNotFoundError(message, name=error.name) from error
+
+__all__ = ["instrument"]
+
+# The histograms' bucket boundaries, in seconds.
+_BUCKETS = tuple(2**exponent / 1000 for exponent in range(23))
+
+
+def instrument(
+    manager: Redlock | AsyncRedlock,
+    registry: CollectorRegistry | None = None,
+    *,
+    group: Callable[[str], str | None] | None = None,
+) -> None:
+    """Export the metrics of ``manager`` through ``prometheus-client``.
+
+    Each series covers all managers that report to the same registry and, in multiprocess mode, all processes. None
+    carries a lock's name, because names are unbounded. A second call for a manager and a registry replaces the first.
+
+    - ``redlock_held``: leases currently held.
+    - ``redlock_oldest_hold_seconds``: the age of the oldest lease that keeps others out, by ``group``. It does not
+      cover ``lock()``. Zero or absent while a group holds nothing.
+    - ``redlock_waiting``: calls currently waiting for a lock, as in :class:`~redlock.Stats`.
+    - ``redlock_failing``: servers that cannot grant locks.
+    - ``redlock_calls_total``: acquisition calls, by ``outcome``: ``acquired``, ``contended`` or ``unavailable``.
+    - ``redlock_lost_total``: lost leases.
+    - ``redlock_wait_seconds``: a histogram of the time that acquisition calls took, by ``group`` and ``outcome``. That
+      is ``acquired``, ``contended``, ``timeout``, ``unavailable`` or, after a cancellation or another exception,
+      ``interrupted``.
+    - ``redlock_hold_seconds``: a histogram of :attr:`~redlock.instrumentation.Call.held_for`, by ``group``.
+
+    The histograms' buckets double from a millisecond to 70 minutes.
+
+    In multiprocess mode, a thread refreshes the gauges once a second, or less often with over 10,000 leases. Under
+    gevent or eventlet, that thread is a greenlet, so a holder that never yields stops it. A process that is killed, or
+    calls ``os._exit`` after more than 100 calls, can lose its last counts.
+
+    Args:
+        manager: The manager to instrument. Instrumentation does not keep the manager alive.
+        registry: The registry for the metrics. Defaults to the global one. Ignored in multiprocess mode, where
+            ``MultiProcessCollector`` reads the metrics of all processes from their files.
+        group: A function that maps a lock's name to the ``group`` label, which is otherwise empty. It receives the name
+            as text, without the manager's prefix; of several names, the first. It should return one of a few strings,
+            or ``None`` for no group. Any other result, or an exception, is logged once and counts as ``None``. It may
+            be called in any thread.
+
+    Raises:
+        TypeError: ``group`` is not callable, or ``registry`` is not a registry.
+        ValueError: The registry already has another metric with one of these names.
+    """
+    check_group(group)
+    _check_registry(registry)
+    if registry is None or _is_multiprocess():  # two sets of metrics would overwrite each other's files
+        registry = REGISTRY
+    if registry not in _EXPORTERS:
+        _register_exporter(registry)
+    _EXPORTERS[registry].add(manager, group)
+
+
+def _check_registry(registry: object) -> None:
+    if registry is not None and not isinstance(registry, CollectorRegistry):
+        raise TypeError(f"registry must be a CollectorRegistry, not {type(registry).__name__}: {registry!r:.80}")
+
+
+def _register_exporter(registry: CollectorRegistry) -> None:
+    exporter = _PrometheusExporter()
+    if _EXPORTERS.setdefault(registry, exporter) is not exporter:  # another thread was faster
+        return
+    try:
+        registry.register(exporter)
+    except ValueError as error:
+        del _EXPORTERS[registry]
+        raise ValueError(f"{error}; delete the code that defines them, such as a pasted recipe") from error
+
+
+def _is_multiprocess() -> bool:
+    return values.ValueClass is not values.MutexValue
+
+
+class _PrometheusExporter(Exporter):
+    """The collector for one registry. Its metrics are only used through the :class:`Publisher`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        counter = functools.partial(Counter, registry=None)
+        gauge = functools.partial(Gauge, registry=None)
+        histogram = functools.partial(Histogram, registry=None, buckets=_BUCKETS)
+        self._held = gauge("redlock_held", "Leases held now.", multiprocess_mode="livesum")
+        self._ages = gauge("redlock_oldest_hold_seconds", "Oldest hold's age.", ["group"], multiprocess_mode="livemax")
+        self._waiting = gauge("redlock_waiting", "Waiting calls.", multiprocess_mode="livesum")
+        self._failing = gauge("redlock_failing", "Unusable servers.", multiprocess_mode="livemax")
+        self._waits = histogram("redlock_wait_seconds", "Wait times.", ["outcome", "group"])
+        self._holds = histogram("redlock_hold_seconds", "Hold times.", ["group"])
+        calls = counter("redlock_calls", "Acquire calls.", ["outcome"])
+        lost = counter("redlock_lost", "Lost locks.")
+
+        self._metrics = [self._held, self._ages, self._waiting, self._failing, self._waits, self._holds, calls, lost]
+        self._counters = {outcome: calls.labels(outcome) for outcome in OUTCOMES} | {"lost": lost}
+        self._exported: collections.Counter[tuple[int, str]] = collections.Counter()  # by process ID and name
+
+    def prepare(self) -> None:
+        if _is_multiprocess():
+            _publisher().start()  # the gauges must be refreshed while the call waits
+
+    def record(self, duration: Wait | Hold) -> None:
+        update = functools.partial(self._observe, duration)
+        if _is_multiprocess():
+            _publisher().submit(update)
+        else:
+            _publisher().queue(update)
+
+    def describe(self) -> list[Metric]:
+        return [family for metric in self._metrics for family in metric.describe()]
+
+    def collect(self) -> list[Metric]:
+        with _publisher().updated() as is_paused:
+            if not is_paused:
+                return []
+            self.refresh(is_exiting=False)
+            return [family for metric in self._metrics for family in metric.collect()]
+
+    def refresh(self, *, is_exiting: bool) -> None:
+        """Update the counters and the gauges. A process that ``is_exiting`` leaves zeros in its gauges' files."""
+        totals = self.totals()
+        for name, counter in self._counters.items():
+            increase = totals[name] - self._exported[os.getpid(), name]
+            if increase > 0:
+                self._exported[os.getpid(), name] += increase
+                counter.inc(increase)
+
+        gauges: dict[Gauge, float] = {self._ages.labels(group): age for group, age in self.oldest_holds().items()}
+        gauges[self._held] = self.count_held()
+        gauges[self._waiting] = self.count_waiting()
+        gauges[self._failing] = self.count_failing()
+        for gauge, value in gauges.items():
+            gauge.set(0 if is_exiting else value)
+
+    def _observe(self, duration: Wait | Hold) -> None:
+        if isinstance(duration, Wait):
+            self._waits.labels(duration.outcome, duration.group).observe(duration.seconds)
+        else:
+            self._holds.labels(duration.group).observe(duration.seconds)
+
+
+def _refresh_files() -> None:
+    """Do in multiprocess mode what a scrape does otherwise, because no scrape reaches this process."""
+    if _is_multiprocess() and (exporter := _EXPORTERS.get(REGISTRY)):
+        exporter.refresh(is_exiting=_publisher().is_finished)
+
+
+def _publisher() -> Publisher:
+    """Return this process's publisher. A forked child inherits neither its parent's updates nor its thread."""
+    pid = os.getpid()
+    return _PUBLISHERS.get(pid) or _PUBLISHERS.setdefault(pid, Publisher(_refresh_files))
+
+
+_EXPORTERS: weakref.WeakKeyDictionary[CollectorRegistry, _PrometheusExporter] = weakref.WeakKeyDictionary()
+_PUBLISHERS: dict[int, Publisher] = {}  # by process ID
+
+atexit.register(lambda: _publisher().finish())
+if hasattr(os, "register_at_fork"):  # not on Windows
+    os.register_at_fork(before=lambda: _publisher().pause(), after_in_parent=lambda: _publisher().resume())

@@ -1,0 +1,151 @@
+"""`redlock.prometheus` in one process. `tests/runtime/test_prometheus_processes.py` has multiprocess mode."""
+
+from __future__ import annotations
+
+import gc
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from prometheus_client import CollectorRegistry, Counter, generate_latest
+from prometheus_client.parser import text_string_to_metric_families
+
+from redlock import LockLost, Redlock, prometheus
+from redlock.testing import MemoryServers
+from support import loops, programs
+from support.locks import TTL_MS, amanager, flush, manager, take
+from support.servers import wait_until
+
+
+@pytest.fixture
+def registry():
+    return CollectorRegistry()
+
+
+def scrape(registry):
+    """Return each series' value by its name and its labels' values, without the buckets, sums and creation times."""
+    families = text_string_to_metric_families(generate_latest(registry).decode())
+    samples = [each for family in families for each in family.samples]
+    wanted = [each for each in samples if not each.name.endswith(("_bucket", "_sum", "_created"))]
+    return {(each.name.removeprefix("redlock_"), *each.labels.values()): each.value for each in wanted}
+
+
+def test_every_series_matches_calls(masters, interface, registry):
+    (server,) = masters(1)
+    dlm = interface.manager([server], prefix="app:")
+    prometheus.instrument(dlm, registry, group={"r": "a"}.get)
+    with pytest.raises(LockLost), dlm.mutex("r"):
+        assert not dlm.mutex("r").acquire(blocking=False)
+        assert not dlm.mutex("r").acquire(timeout=0.05)
+        during = scrape(registry)
+        flush([server])
+    dlm.unlock(dlm.lock("plain", TTL_MS))
+    server.kill()
+    assert not dlm.lock("plain", TTL_MS)
+
+    assert (during["held",], during["oldest_hold_seconds", "a"] > 0.04) == (1, True)
+    assert scrape(registry) == {
+        ("held",): 0,
+        ("oldest_hold_seconds", "a"): 0,
+        ("waiting",): 0,
+        ("failing",): 1,
+        ("lost_total",): 1,
+        ("calls_total", "acquired"): 2,
+        ("calls_total", "contended"): 2,
+        ("calls_total", "unavailable"): 1,
+        ("hold_seconds_count", "a"): 1,
+        ("wait_seconds_count", "a", "acquired"): 1,
+        ("wait_seconds_count", "a", "contended"): 1,
+        ("wait_seconds_count", "a", "timeout"): 1,
+        ("wait_seconds_count", "", "acquired"): 1,
+        ("wait_seconds_count", "", "unavailable"): 1,
+    }
+    bounds = "0.001", "0.032", "4194.304"
+    buckets = {le: registry.get_sample_value("redlock_hold_seconds_bucket", {"group": "a", "le": le}) for le in bounds}
+    assert buckets == {"0.001": 0, "0.032": 0, "4194.304": 1}
+
+
+def test_managers_share_series_and_second_call_replaces_first(masters, registry):
+    servers, elsewhere = masters(1), CollectorRegistry()
+    dlm, adlm = manager(servers), amanager(servers)
+    for each in dlm, adlm:
+        prometheus.instrument(each, registry)
+    prometheus.instrument(dlm, registry, group=str.upper)
+    prometheus.instrument(dlm, elsewhere)
+    assert loops.run(adlm.lock("a", TTL_MS))
+    with ThreadPoolExecutor() as threads, dlm.mutex("r"):
+        threads.submit(dlm.mutex("r")(lambda: None))
+        wait_until(lambda: scrape(registry)["waiting",] == 1)
+
+    found, found_elsewhere = scrape(registry), scrape(elsewhere)
+    assert found["calls_total", "acquired"] == 3
+    assert [found["wait_seconds_count", group, "acquired"] for group in ("", "R")] == [1, 2]
+    assert found_elsewhere["calls_total", "acquired"] == found_elsewhere["wait_seconds_count", "", "acquired"] == 2
+
+
+def test_manager_is_not_kept_alive_even_by_its_group(registry):
+    class Grouping(Redlock):
+        def group(self, name):
+            return name
+
+    dlm = Grouping(MemoryServers())
+    prometheus.instrument(dlm, registry, group=dlm.group)
+    take(dlm).release()
+    alive = weakref.ref(dlm)
+    del dlm
+    gc.collect()
+    assert alive() is None
+    found = scrape(registry)
+    assert found["calls_total", "acquired"] == found["hold_seconds_count", "r"] == 1
+
+
+def test_group_stays_text(registry):
+    dlm, name = Redlock(MemoryServers()), 'é"} 1\nredlock_held 9\\'
+    prometheus.instrument(dlm, registry, group=str)
+    with dlm.mutex(name):
+        found = scrape(registry)
+    assert (found["held",], found["wait_seconds_count", name, "acquired"]) == (1, 1)
+
+
+def test_invalid_arguments_change_nothing(registry):
+    dlm = Redlock(MemoryServers())
+    with pytest.raises(TypeError, match="group must be a function"):
+        prometheus.instrument(dlm, registry, group="orders")
+    with pytest.raises(TypeError, match="registry must be a CollectorRegistry, not method_descriptor"):
+        prometheus.instrument(dlm, str.upper)
+    pasted = Counter("redlock_lost", "Lost locks.", registry=registry)
+    with pytest.raises(ValueError, match=r"redlock_lost.* pasted recipe"):
+        prometheus.instrument(dlm, registry)
+    assert not dlm.hooks
+
+    registry.unregister(pasted)
+    prometheus.instrument(dlm, registry)
+    assert scrape(registry)["lost_total",] == 0
+
+
+@pytest.mark.parametrize("extra, package", [("prometheus", "prometheus_client"), ("otel", "opentelemetry")])
+def test_import_without_extra_says_what_to_install(extra, package):
+    source = f"""
+    sys.modules["{package}"] = None
+    try:
+        from redlock import {extra}
+    except ImportError as error:
+        say(error)
+    """
+    assert programs.run(source).endswith(f"pip install 'redlock-rs[{extra}]'\n")
+
+
+def test_unscraped_process_keeps_no_backlog():
+    source = """
+    from prometheus_client import REGISTRY
+    from redlock import prometheus
+
+    dlm = Redlock.from_url("memory://")
+    prometheus.instrument(dlm)
+    for _ in range(600):
+        take(dlm).release()
+    while len(prometheus._publisher()._updates) > 200:
+        time.sleep(0.01)
+    say(REGISTRY.get_sample_value("redlock_hold_seconds_count", {"group": ""}))
+    """
+    assert programs.run(source) == "600.0\n"

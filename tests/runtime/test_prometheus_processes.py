@@ -1,0 +1,210 @@
+"""In multiprocess mode, `redlock.prometheus` counts exactly, and hangs neither a fork nor a signal handler."""
+
+from __future__ import annotations
+
+import textwrap
+
+import pytest
+from prometheus_client import CollectorRegistry
+from prometheus_client.multiprocess import MultiProcessCollector
+
+from support.locks import HANG_TIMEOUT
+from support.programs import PRELUDE, Program, run
+from support.servers import wait_until
+
+pytestmark = [pytest.mark.linux("fork"), pytest.mark.newest_python]
+
+SETUP = """
+import warnings
+from prometheus_client import Counter
+from redlock import LockLost, prometheus
+from redlock._core import publisher
+
+publisher._TIMEOUT = 30  # for a busy machine
+warnings.simplefilter("ignore", DeprecationWarning)  # about threads at a fork
+dlm = Redlock.from_url(sys.argv[1])
+prometheus.instrument(dlm)
+rows = Counter("rows", "The application's own metric.")
+
+def work(count=1):
+    for _ in range(count):
+        with dlm.mutex("r"):
+            pass
+
+def in_child(function):
+    if not (pid := os.fork()):
+        function()
+        os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0
+"""
+GEVENT = "from gevent import monkey; monkey.patch_all()\n"
+
+
+@pytest.fixture
+def sample(tmp_path, monkeypatch):
+    """Turn on multiprocess mode for subprocesses. Return a function that reads a series, over all of them."""
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    registry = CollectorRegistry()
+    MultiProcessCollector(registry)
+    return lambda name, **labels: registry.get_sample_value(f"redlock_{name}", labels)
+
+
+@pytest.fixture
+def url(masters):
+    return masters(1)[0].url
+
+
+def source(code):
+    return SETUP + textwrap.dedent(code)
+
+
+def assert_blocks(sample, count):
+    assert sample("calls_total", outcome="acquired") == count
+    assert sample("wait_seconds_count", outcome="acquired", group="") == count
+    assert sample("hold_seconds_count", group="") == count
+    assert (sample("held"), sample("oldest_hold_seconds", group="") or 0) == (0, 0)
+
+
+@pytest.mark.parametrize("blocks, end", [(1, "os._exit(0)"), (1, "pass"), (300, "pass")])
+def test_process_that_exits_right_after_its_block_is_counted(sample, url, blocks, end):
+    code = f"""
+    work({blocks})
+    try:
+        with dlm.mutex("r"):
+            dlm.servers[0].delete("r")
+    except LockLost:
+        {end}
+    """
+    run(source(code), url)
+    assert_blocks(sample, blocks + 1)
+    assert sample("lost_total") == 1
+
+
+@pytest.mark.parametrize("blocks", [0, 300])
+def test_exit_handlers_are_counted(sample, url, blocks):
+    early = "import atexit; atexit.register(lambda: work())\n"
+    run(early + source(f"atexit.register(work); work({blocks})"), url)
+    assert_blocks(sample, blocks + 2)
+
+
+def test_process_that_exits_with_a_lease_leaves_no_hold(sample, url):
+    with Program(source("lease = take(dlm); hear()"), url) as program:
+        wait_until(lambda: sample("oldest_hold_seconds", group=""), HANG_TIMEOUT)
+        program.say()
+        assert program.finish()[0] == 0
+    assert (sample("held"), sample("oldest_hold_seconds", group="")) == (0, 0)
+
+
+@pytest.mark.parametrize("patch", ["", GEVENT], ids=["threads", "gevent"])
+def test_forked_children_count_only_their_own_calls(sample, url, patch):
+    if patch:
+        pytest.importorskip("gevent")
+    code = """
+    work(200)
+    for _ in range(3):
+        in_child(lambda: (work(2), time.sleep(0.05)))
+    """
+    with Program(source(code), url, prelude=patch + PRELUDE) as program:
+        code, _, errors = program.finish()
+    assert code == 0, errors
+    assert "redlock-metrics" not in errors
+    assert_blocks(sample, 206)
+
+
+def test_fork_does_not_inherit_locked_metrics(sample, url):
+    """The group function keeps the thread inside an update, and holds a lock as prometheus-client then does."""
+    code = """
+    library_lock, is_updating = threading.Lock(), threading.Event()
+
+    def group(_):
+        if threading.current_thread() is not threading.main_thread():
+            with library_lock:
+                is_updating.set()
+                time.sleep(0.05)
+
+    prometheus.instrument(dlm, group=group)
+    with dlm.mutex("r"):
+        is_updating.wait()
+        in_child(lambda: say(library_lock.locked()))
+    """
+    assert run(source(code), url) == "False\n"
+    assert_blocks(sample, 1)
+
+
+@pytest.mark.slow
+def test_children_of_busy_process_can_use_metrics(sample, url):
+    code = """
+    sys.setswitchinterval(1e-5)
+    work(100)
+    for _ in range(150):
+        with dlm.mutex("r"):
+            in_child(lambda: (signal.alarm(10), rows.inc()))
+    """
+    run(source(code), url)
+    assert_blocks(sample, 250)
+
+
+@pytest.mark.parametrize(
+    "action", ["lease.release()", "lease.release(), in_child(lambda: None)"], ids=["release", "fork"]
+)
+def test_signal_handler_may_interrupt_application_metrics(sample, url, action):
+    code = f"""
+    class Interrupting(float):
+        def __radd__(self, _):  # runs under the lock that all metrics share
+            signal.raise_signal(signal.SIGALRM)
+            return 1
+
+    lease = take(dlm)
+    publisher._TIMEOUT = 0.1
+    signal.signal(signal.SIGALRM, lambda *_: ({action}, say("returned")))
+    rows.inc(Interrupting())
+    publisher._TIMEOUT = 30
+    """
+    assert run(source(code), url) == "returned\n"
+    assert_blocks(sample, 1)
+
+
+def test_age_rises_in_blocked_event_loop(sample, url):
+    code = """
+    import asyncio
+    from redlock import AsyncRedlock
+
+    async def hang():
+        adlm = AsyncRedlock.from_url(sys.argv[1])
+        prometheus.instrument(adlm, group=str)
+        async with adlm.mutex("jobs"):
+            hear()
+        say("released")
+        hear()
+
+    asyncio.run(hang())
+    """
+    with Program(source(code), url) as program:
+        wait_until(lambda: (sample("oldest_hold_seconds", group="jobs") or 0) > 0.5, HANG_TIMEOUT)
+        assert sample("held") == 1
+        program.say()
+        assert program.hear() == "released"
+        assert (sample("held"), sample("oldest_hold_seconds", group="jobs")) == (0, 0)
+
+
+def test_registries_do_not_overwrite_each_others_files(sample, url):
+    code = """
+    from prometheus_client import CollectorRegistry
+
+    work()
+    dlm = Redlock.from_url(sys.argv[1])
+    prometheus.instrument(dlm, CollectorRegistry())
+    work(2)
+    """
+    run(source(code), url)
+    assert_blocks(sample, 3)
+
+
+def test_process_without_threads_is_counted(sample, url):
+    code = """
+    sys.modules["uwsgi"] = type("Uwsgi", (), {"has_threads": False})
+    work(2)
+    os._exit(0)
+    """
+    run(source(code), url)
+    assert_blocks(sample, 2)
