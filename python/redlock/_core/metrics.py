@@ -107,10 +107,13 @@ class Exporter:
         """Return the age of each group's oldest hold in seconds, or 0 once a group no longer holds anything."""
         timers = {counters: self._timer_of(manager) for counters, manager in self._live_managers().items()}
         ages: dict[str, float] = {}
-        for counters, name, since in Registry.current().kept(timers):
+        for counters, lease, since in Registry.current().oldest_first():
+            if counters not in timers:
+                continue
             timer = timers[counters]
-            group = timer.group_of(name) if timer else ""
-            if group not in ages:
+            group = timer.group_of(lease._first_name) if timer else ""
+            # A lost lease counts while its key is restored, because a hung holder keeps that forever too.
+            if group not in ages and (not lease._check_ended() or lease._state.is_restoring):
                 ages[group] = now() - since
         self._zero_ages |= dict.fromkeys(ages, 0.0)
         return self._zero_ages | ages
