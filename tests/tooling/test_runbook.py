@@ -1,9 +1,12 @@
-"""Run the failover script of docs/runbook.md as pasted."""
+"""Follow docs/runbook.md: run its failover script as pasted through each kind of failure, and its other commands."""
 
 from __future__ import annotations
 
 import contextlib
 import os
+import re
+import shlex
+import signal
 import subprocess
 import sys
 import threading
@@ -12,26 +15,119 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import redis
 
 from redlock import Redlock
-from support.locks import HANG_TIMEOUT
+from support.locks import HANG_TIMEOUT, manager, take
 from support.overlaps import OverlapError, skip_overlap_after_stall
 from support.pages import blocks
-from support.servers import wait_until
-from support.topology import Sentinel, SentinelGroup
+from support.programs import Program
+from support.servers import Server, wait_until
+from support.tools import require_program
+from support.topology import GOSSIP, SERVICE, Sentinel, SentinelGroup, replicate
 
 pytestmark = [pytest.mark.check, pytest.mark.timing]  # the script has timeouts of its own
 
-(SCRIPT,) = blocks(Path(__file__).parents[2] / "docs" / "runbook.md")
+ROOT = Path(__file__).parents[2]
+PAGE = (ROOT / "docs" / "runbook.md").read_text()
+(SCRIPT,) = blocks(ROOT / "docs" / "runbook.md")
+
+# Lets a test inject a fault when writes are paused, just before the script asks for the failover.
+BREAKPOINT = """
+import redis, sys
+execute = redis.Redis.execute_command
+
+def execute_after_breakpoint(client, *words, **options):
+    if words[0] == "SENTINEL FAILOVER":
+        print("breakpoint", flush=True)
+        sys.stdin.readline()
+    return execute(client, *words, **options)
+
+redis.Redis.execute_command = execute_after_breakpoint
+"""
 
 
-def run_script(sentinels):
-    env = {**os.environ, "SENTINEL_URLS": " ".join(each.url for each in sentinels), "REDIS_PASSWORD": "secret"}
-    command = [sys.executable, "-c", SCRIPT.code]
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=HANG_TIMEOUT, check=False)
+class ConfiguredServer(Server):
+    """A server with a configuration file."""
+
+    def _command(self):
+        binary, *arguments = super()._command()
+        (self.directory / "server.conf").touch()
+        return [binary, str(self.directory / "server.conf"), *arguments]
 
 
-def test_busy_lock_survives_planned_failover(kind):
+class Deployment:
+    """A master, its replica, one sentinel, and a client that writes to the old master for as long as that succeeds."""
+
+    def __init__(self, kind, stack):
+        self._stack = stack
+        self.old, self.new = (
+            self._own(ConfiguredServer(kind, "--masterauth", "secret", password="secret")) for _ in "ab"
+        )
+        replicate(self.old, self.new)
+        self.sentinel = self._own(Sentinel(kind, self.old, "another"))
+        wait_until(self._has_good_replica, GOSSIP)
+        self.acknowledged = 0
+        threading.Thread(target=self._write, daemon=True).start()  # it may be paused until its server stops
+        wait_until(lambda: self.acknowledged)
+
+    def _own(self, server):
+        self._stack.callback(server.stop)
+        return server
+
+    def _has_good_replica(self):
+        return any(each["master-link-status"] == "ok" for each in self.sentinel.admin.sentinel_slaves(SERVICE))
+
+    def _write(self):
+        client = redis.Redis.from_url(self.old.url, socket_timeout=60)
+        with client, contextlib.suppress(redis.RedisError):
+            while True:
+                self.acknowledged = client.incr("writes")
+                time.sleep(0.005)
+
+    def run(self, fault=lambda _: None, deadline=8):
+        """Run the script, and call ``fault`` with its program at the breakpoint. Return its exit code and output."""
+        code = SCRIPT.code.replace("DEADLINE = 40", f"DEADLINE = {deadline}")
+        with Program(code, prelude=BREAKPOINT) as program:
+            if program.hear() and program.hear() == "breakpoint":
+                fault(program)
+                program.say()
+            exit_code, out, err = program.finish()
+        assert not re.search("Traceback|secret|another", out + err), out + err
+        return exit_code, out + err
+
+    def assert_failed_over(self):
+        assert (self.old.client().role()[0], self.new.client().role()[0]) == (b"slave", b"master")
+        assert int(self.new.client().get("writes")) >= self.acknowledged
+
+    def assert_unchanged(self, result, cause):
+        assert (result[0], "Nothing has changed" in result[1], cause in result[1]) == (1, True, True), result
+        before = self.acknowledged
+        wait_until(lambda: self.acknowledged > before, 2)
+
+    def follow(self, output):
+        """Run the commands that the script has printed."""
+        require_program("redis-cli")
+        commands = re.findall(r"^  (redis-cli .*)", output.replace("NEW_HOST NEW_PORT", self.new_address), re.MULTILINE)
+        env = {**os.environ, "REDISCLI_AUTH": "secret"}
+        replies = [subprocess.check_output(shlex.split(each), env=env, text=True).strip() for each in commands]
+        assert [reply for reply in replies if not reply.isdigit()] == ["OK"] * 3
+
+    @property
+    def new_address(self):
+        return f"{self.new.host} {self.new.port}"
+
+
+@pytest.fixture
+def deployment(kind, monkeypatch):
+    with contextlib.ExitStack() as stack:
+        made = Deployment(kind, stack)
+        monkeypatch.setenv("SENTINEL_URLS", made.sentinel.url)
+        monkeypatch.setenv("REDIS_PASSWORD", "secret")
+        yield made
+
+
+def test_busy_lock_survives_failover_with_hung_sentinel_and_no_configuration_file(kind, monkeypatch):
     inside, is_over = threading.Lock(), threading.Event()
     turns = []
 
@@ -58,9 +154,15 @@ def test_busy_lock_survives_planned_failover(kind):
         workers = [threads.submit(work) for _ in range(3)]
         wait_for_turns()
 
-        done = run_script(group.sentinels)
-        assert done.returncode == 0, done.stderr
-        assert (old.info("role"), new.info("role")) == ("slave", "master")
+        monkeypatch.setenv("SENTINEL_URLS", " ".join(each.url for each in group.sentinels))
+        monkeypatch.setenv("REDIS_PASSWORD", "secret")
+        with Program(SCRIPT.code, prelude="") as script:
+            assert script.hear().startswith("Pausing writes")
+            group.sentinels[2].freeze()
+            code, out, err = script.finish()
+        assert code == 0, err
+        assert re.fullmatch(rf"NOT SAVED: .*\n.*: replicaof {new.host} {new.port}\nDone.*\n", out)
+        assert (old.client().role()[0], new.client().role()[0]) == (b"slave", b"master")
 
         wait_for_turns()
         is_over.set()
@@ -68,10 +170,163 @@ def test_busy_lock_survives_planned_failover(kind):
             worker.result()
 
 
-def test_rejected_failover_leaves_master_writable(kind, spawn):
-    master = spawn(password="secret")
+def test_documented_permissions_suffice_and_old_master_restarts_as_replica(deployment, monkeypatch):
+    for_sentinels, for_servers = re.findall(r"^- On the .*: `(.*)`", PAGE, re.MULTILINE)
+    deployment.sentinel.admin.execute_command("ACL SETUSER admin on >pass", *for_sentinels.split())
+    for server in deployment.old, deployment.new:
+        server.admin.execute_command("ACL SETUSER admin on >secret", *for_servers.split())
+    monkeypatch.setenv("SENTINEL_URLS", deployment.sentinel.url.replace(":another", "admin:pass"))
+    monkeypatch.setenv("REDIS_USERNAME", "admin")
+
+    assert deployment.run() == (0, f"Done. The new master is {deployment.new.host}:{deployment.new.port}.\n")
+    deployment.sentinel.kill()  # so that only the file can make it a replica
+    deployment.old.restart()
+    deployment.assert_failed_over()
+
+
+@pytest.mark.parametrize("victim, seconds", [("sentinel", 1.3), ("new", 1.3), ("old", 3)])
+def test_failover_outlasts_stall_and_signals(deployment, victim, seconds):
+    server = getattr(deployment, victim)
+
+    def stall(program):
+        server.freeze()
+        threading.Timer(seconds, os.kill, (server.pid, signal.SIGCONT)).start()
+        for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP:
+            program.interrupt(number)
+
+    code, output = deployment.run(stall)
+    assert code == 0, output
+    deployment.assert_failed_over()
+
+
+def test_failure_before_failover_changes_nothing(deployment, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("REDIS_PASSWORD", "wrong")
+        deployment.assert_unchanged(deployment.run(), "password")
+
+    deployment.sentinel.admin.execute_command("ACL SETUSER default -sentinel|failover")
+    deployment.assert_unchanged(deployment.run(), "permission")
+    deployment.sentinel.admin.execute_command("ACL SETUSER default +@all")
+
+    deployment.new.admin.client_pause(60_000, all=False)  # holds replication back
+    deployment.assert_unchanged(deployment.run(), "has not caught up")
+
+    deployment.new.freeze()
+    deployment.assert_unchanged(deployment.run(), "Timeout")
+
+    deployment.sentinel.ask("REMOVE", SERVICE)
+    deployment.assert_unchanged(deployment.run(), "must name one master")
+
+
+def test_rejected_failover_leaves_master_writable(kind, spawn, monkeypatch):
+    master = spawn()
     with contextlib.ExitStack() as stack:
         sentinel = Sentinel(kind, master, None)
         stack.callback(sentinel.stop)
-        assert "NOGOODSLAVE" in run_script([sentinel]).stderr
+        monkeypatch.setenv("SENTINEL_URLS", sentinel.url)
+        with Program(SCRIPT.code, prelude="") as script:
+            assert re.match(r"Nothing has changed.*NOGOODSLAVE", script.finish()[2])
     assert master.client(socket_timeout=1).set("key", "value")
+
+
+def test_printed_commands_finish_failover_to_frozen_replica(deployment):
+    code, output = deployment.run(lambda _: deployment.new.freeze(), deadline=1)
+    assert (code, "UNFINISHED" in output, "writes may be lost" in output) == (1, True, True)
+    deployment.new.thaw()
+    wait_until(lambda: int(deployment.sentinel.ask("GET-MASTER-ADDR-BY-NAME", SERVICE)[1]) == deployment.new.port)
+    deployment.follow(output)
+    deployment.assert_failed_over()
+
+
+def test_pause_continues_if_request_for_failover_times_out(deployment):
+    code, output = deployment.run(lambda _: deployment.sentinel.freeze(), deadline=1)
+    assert (code, "UNFINISHED" in output, "writes may be lost" in output) == (1, True, True)
+    with pytest.raises(redis.TimeoutError):
+        deployment.old.client(socket_timeout=0.2).incr("writes")
+
+
+def test_printed_commands_finish_denied_demotion(deployment):
+    deployment.old.admin.execute_command("ACL SETUSER default -replicaof")
+    code, output = deployment.run(deadline=3)
+    assert (code, f"REPLICAOF {deployment.new_address}" in output, "writes may be lost" in output) == (1, True, True)
+    deployment.old.admin.execute_command("ACL SETUSER default +replicaof")
+    deployment.follow(output)
+    deployment.assert_failed_over()
+
+
+def test_restart_during_pause_is_reported(deployment):
+    def restart(_):
+        deployment.old.admin.save()
+        deployment.old.restart()
+
+    code, output = deployment.run(restart)
+    assert (code, "writes may have been lost" in output) == (1, True), output
+    assert deployment.old.client().role()[0] == b"slave"
+
+
+def test_breaking_a_lock_finds_all_of_its_names(masters, monkeypatch):
+    require_program("jq")
+    servers = masters(1)
+    dlm = manager(servers)
+    leases = [take(dlm, names, renew=False) for names in (["invoices", "ledger"], "other")]
+    monkeypatch.setenv("REDLOCK_URLS", servers[0].url)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+
+    def run(start, **words):
+        (command,) = re.findall(rf"(?<=\$ ){start}.*|(?<=`){start}[^`]*", PAGE)
+        for placeholder, word in {"DIGEST": digest, **words}.items():
+            command = command.replace(placeholder, word)
+        return subprocess.check_output(command, shell=True, stdin=subprocess.DEVNULL, text=True).split()
+
+    digest = dlm.status("invoices").holders[0].digest
+    for name in run("redlock list --json"):
+        run("redlock unlock --force", invoices=name)
+    assert run("redlock list --json") == []
+    assert [lock.name for lock in dlm.locks()] == ["other"]
+    assert [lease.owned() for lease in leases] == [False, True]
+    leases[1].release()
+
+
+def test_example_finds_hung_task():
+    source = f"""
+    import asyncio, runpy
+
+    async def send_invoices():
+        say("hung")
+        await asyncio.Event().wait()
+
+    async def job():
+        await send_invoices()
+
+    async def main():
+        runpy.run_path("{ROOT}/examples/print_tasks.py")["print_tasks_on_signal"]()
+        task = asyncio.create_task(job())
+        await asyncio.to_thread(hear)
+        await asyncio.sleep(0.01)
+
+    asyncio.run(main())
+    """
+    with Program(source) as program:
+        assert program.hear() == "hung"
+        program.interrupt(signal.SIGUSR2)
+        program.say()
+        assert re.search(r"job at .*\n  send_invoices at .*:\d+\n", program.finish()[2])
+
+
+def test_rotation_finds_missed_process_in_time_to_save_its_lease(spawn):
+    server = spawn("--user", "leaser", "on", ">OLD", "~*", "+@all")
+
+    def enter(start):
+        command = re.findall(rf"`({start}[^`]*)`", PAGE)[0]
+        return server.admin.execute_command(*command.split())
+
+    with Redlock.from_url(server.url.replace("//", "//leaser:OLD@")) as missed, missed.mutex("r", ttl=4) as lease:
+        enter("ACL SETUSER leaser >NEW")
+        assert b"user=leaser" in enter("CLIENT LIST")
+        server.admin.execute_command("ACL SETUSER leaser <OLD")
+        enter("ACL LOG RESET")
+        enter("CLIENT KILL USER")
+        wait_until(server.admin.acl_log)
+        assert [(each["reason"], each["username"]) for each in server.admin.acl_log()] == [("auth", "leaser")]
+        enter("ACL SETUSER leaser >OLD")
+        assert not lease.lost.wait(4)
