@@ -84,7 +84,7 @@ bench: release $(MEASURED)/.installed $(PEERS) ## benchmark against other librar
 
 # maturin prefers rustup's llvm-profdata, which matches rustc, to the one on the PATH. The release names its target too:
 # without that, the profiles of build scripts are merged in, and the wheel grows.
-dist: .venv/.build # build the published Linux wheel into dist, with profile-guided optimization; needs llvm-profdata
+dist: .venv/.build # build the optimized Linux wheel into dist, with profile-guided optimization; needs llvm-profdata
 	@llvm=$$(rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p'); \
 		PATH="$$(rustc --print target-libdir)/../bin:$$PATH" llvm-profdata --version 2>/dev/null | grep -q "version $$llvm\." || { \
 		echo "make dist needs the llvm-profdata of LLVM $$llvm, which rustc uses. Run 'rustup component add llvm-tools',"; \

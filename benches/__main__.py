@@ -40,7 +40,7 @@ def main() -> None:
                 print(f"  {library:20}{cell.text:>22}{ratio}", flush=True)
     if not only:
         system = f"{platform.system()} with {os.cpu_count()} cores and Python {platform.python_version()}"
-        build = "a source build" if IS_SOURCE_BUILD else "the published Linux wheel (`make dist`)"
+        build = "a source build" if IS_SOURCE_BUILD else "the optimized Linux wheel (`make dist`)"
         RESULTS.write_text(json.dumps({"run": f"{build} of version {version(OURS)}, on {system}", "tables": tables}))
     if only in {None, "busy"}:
         busy(options.words)

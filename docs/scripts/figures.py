@@ -132,7 +132,7 @@ def lease() -> Figure:
     """Draw a lease that is renewed twice and then lost."""
     figure = Figure(760, 280, "A lease is renewed well before it expires, and reported lost before its validity ends")
     left, third, top = 60, 110, 60
-    figure.text(left, 30, "renewed after a third of the TTL, or ten seconds at most", INK)
+    figure.text(left, 30, "renewed after a third of the TTL, or sooner", INK)
     for row in range(3):
         x, y = left + row * third, top + row * 34
         figure.box(x, y, 3 * third - 10, 20, HELD)
