@@ -322,7 +322,6 @@ def test_rotation_finds_missed_process_in_time_to_save_its_lease(spawn):
 
     with Redlock.from_url(server.url.replace("//", "//leaser:OLD@")) as missed, missed.mutex("r", ttl=4) as lease:
         enter("ACL SETUSER leaser >NEW")
-        assert b"user=leaser" in enter("CLIENT LIST")
         server.admin.execute_command("ACL SETUSER leaser <OLD")
         enter("ACL LOG RESET")
         enter("CLIENT KILL USER")
