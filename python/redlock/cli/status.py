@@ -40,7 +40,7 @@ def status(options: argparse.Namespace) -> int:
 
 def warn_if_name_has_prefix(out: Output, options: argparse.Namespace) -> None:
     """Explain why no lock was found if the name was pasted from a message, which includes the prefix."""
-    if options.prefix and options.name.startswith(options.prefix):
+    if options.prefix and options.name.startswith(options.prefix) and options.name != options.prefix:
         key, name = printable(options.prefix + options.name), printable(options.name.removeprefix(options.prefix))
         out.warn(f"the name already starts with the prefix, so the key {key} was checked; did you mean {name}?")
 

@@ -104,6 +104,26 @@ fn only_one_permit_is_left_idle_without_queue_and_mget() {
     assert!(blocks > 3 * blocks_per_permit, "{blocks} blocks, at {blocks_per_permit} for each permit");
 }
 
+/// Long jobs hold all permits but the last, so leaving that one at each release would make every call wait for a poll.
+#[test]
+fn only_usable_permit_is_mostly_handed_over_without_queue() {
+    for (permits, denies_mget, min_blocks) in [(3, false, 350), (8, true, 150)] {
+        let mut network = server_without_queue();
+        network.servers[0].denies_mget = denies_mget;
+        for permit in 0..permits - 1 {
+            network.servers[0].master.store(format!("r{permit}").as_bytes(), b"a long job", 60_000);
+        }
+        let blocks = start_loops(&mut network, &semaphore(permits), 10, Duration::from_millis(20));
+        network.run_until(10 * SECOND);
+        let blocks = blocks.load(Ordering::Relaxed);
+        assert!(blocks > min_blocks, "{blocks} blocks of at most 450, with {permits} permits");
+
+        let others = start_loops(&mut network, &semaphore(permits), 1, Duration::ZERO);
+        network.run_until(20 * SECOND);
+        assert!(others.load(Ordering::Relaxed) > 0, "another process starves with {permits} permits");
+    }
+}
+
 #[test]
 fn permit_of_another_type_causes_no_busy_loop() {
     let mut network = local_server();

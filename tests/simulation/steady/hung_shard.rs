@@ -36,7 +36,7 @@ fn healthy_leases_lost(mut holder: Holder, seconds: u64) -> usize {
 /// The deadlines are a microsecond apart. Equal ones would be served in arrival order, and with distant ones, the later
 /// leases would outlive the retries.
 #[test]
-fn hung_shard_costs_only_its_own_leases() {
+fn hung_shard_spares_default_leases_on_other_shards() {
     let mut holder = holder_on_cluster();
     for (name, microseconds) in names().zip(1..=6000) {
         holder.hold_names(vec![name], 30);
