@@ -14,7 +14,7 @@ groups:
         annotations:
           summary: A server is quarantined, or failed in the last minute without recovering.
       - alert: RedlockHolderHung
-        # An age that has stopped changing was left by a killed worker.
+        # A killed worker can leave an age that no longer changes.
         expr: >
           redlock_oldest_hold_seconds{group!="leader"} > 600
           and changes(redlock_oldest_hold_seconds[5m]) > 0

@@ -8,7 +8,7 @@ import sys
 def print_tasks():
     for task in asyncio.all_tasks():
         print(task.get_name(), file=sys.stderr)
-        step = task.get_coro()
+        step: object = task.get_coro()
         while frame := getattr(step, "cr_frame", None):
             print(f"  {frame.f_code.co_name} at {frame.f_code.co_filename}:{frame.f_lineno}", file=sys.stderr)
             step = getattr(step, "cr_await", None)

@@ -13,19 +13,27 @@ import weakref
 from collections.abc import Callable
 
 from redlock import AsyncRedlock, Redlock
+from redlock._clients.servers import warn_once
 from redlock._core.metrics import OUTCOMES, Exporter, Hold, Wait, check_group
 from redlock._core.publisher import Publisher
+from redlock._core.registry import Registry
+from redlock._redlock import now
+from redlock.instrumentation import Call
 
 try:
     from prometheus_client import REGISTRY, CollectorRegistry, Counter, Gauge, Histogram, Metric, values
-except ModuleNotFoundError as error:
+except ModuleNotFoundError as _error:
     message = "redlock.prometheus requires prometheus-client: pip install 'redlock-rs[prometheus]'"
-    raise ModuleNotFoundError(message, name=error.name) from error
+    raise ModuleNotFoundError(message, name=_error.name) from _error
 
 __all__ = ["instrument"]
 
 # The histograms' bucket boundaries, in seconds.
 _BUCKETS = tuple(2**exponent / 1000 for exponent in range(23))
+# The minimum seconds between refreshes of the gauges: while all are zero, and otherwise for each lease. Visiting a
+# lease takes about a fortieth of that.
+_GAUGE_INTERVAL = 0.5
+_GAUGE_INTERVAL_PER_LEASE = 1e-4
 
 
 def instrument(
@@ -53,9 +61,10 @@ def instrument(
 
     The histograms' buckets double from a millisecond to 70 minutes.
 
-    In multiprocess mode, a thread refreshes the gauges once a second, or less often with over 10,000 leases. Under
-    gevent or eventlet, that thread is a greenlet, so a holder that never yields stops it. A process that is killed, or
-    calls ``os._exit`` after more than 100 calls, can lose its last counts.
+    In multiprocess mode, a thread writes each call's counts, and refreshes the gauges once a second, or less often with
+    over 10,000 leases. Because a worker may exit through ``os._exit``, the main thread's first 100 releases or failed
+    calls wait for that write, for at most 0.2 seconds each. Later calls, other threads and event loops only wake the
+    thread, so ``os._exit`` right after one of those can lose its counts, as a kill can.
 
     Args:
         manager: The manager to instrument. Instrumentation does not keep the manager alive.
@@ -119,17 +128,20 @@ class _PrometheusExporter(Exporter):
         self._metrics = [self._held, self._ages, self._waiting, self._failing, self._waits, self._holds, calls, lost]
         self._counters = {outcome: calls.labels(outcome) for outcome in OUTCOMES} | {"lost": lost}
         self._exported: collections.Counter[tuple[int, str]] = collections.Counter()  # by process ID and name
+        self._gauges_refreshed_at = 0.0
+        self._has_raised_gauge = False
 
-    def prepare(self) -> None:
+    def before_call(self) -> None:
         if _is_multiprocess():
             _publisher().start()  # the gauges must be refreshed while the call waits
 
     def record(self, duration: Wait | Hold) -> None:
-        update = functools.partial(self._observe, duration)
+        _publisher().queue(functools.partial(self._observe, duration))
+
+    def after_call(self, call: Call) -> None:
         if _is_multiprocess():
-            _publisher().submit(update)
-        else:
-            _publisher().queue(update)
+            is_holding = call.outcome in {"acquired", "extended"}  # a wait would use up the lock's validity
+            _publisher().flush(may_wait=not is_holding)
 
     def describe(self) -> list[Metric]:
         return [family for metric in self._metrics for family in metric.describe()]
@@ -137,23 +149,35 @@ class _PrometheusExporter(Exporter):
     def collect(self) -> list[Metric]:
         with _publisher().updated() as is_paused:
             if not is_paused:
+                warn_once("a scrape has omitted the lock metrics, because updating them took over a second")
                 return []
-            self.refresh(is_exiting=False)
+            self._refresh_counters()
+            self._refresh_gauges(is_exiting=False)
             return [family for metric in self._metrics for family in metric.collect()]
 
-    def refresh(self, *, is_exiting: bool) -> None:
-        """Update the counters and the gauges. A process that ``is_exiting`` leaves zeros in its gauges' files."""
-        totals = self.totals()
+    def refresh_files(self) -> None:
+        """Do in multiprocess mode what a scrape does otherwise. A process that exits leaves zeros in its gauges."""
+        self._refresh_counters()
+        is_exiting = _publisher().is_finished
+        # A gauge may rise late, but must be back at zero before `os._exit`.
+        interval = Registry.current().size * _GAUGE_INTERVAL_PER_LEASE if self._has_raised_gauge else _GAUGE_INTERVAL
+        if is_exiting or now() >= self._gauges_refreshed_at + interval:
+            self._refresh_gauges(is_exiting=is_exiting)
+
+    def _refresh_counters(self) -> None:
+        totals, pid = self.totals(), os.getpid()
         for name, counter in self._counters.items():
-            increase = totals[name] - self._exported[os.getpid(), name]
-            if increase > 0:
-                self._exported[os.getpid(), name] += increase
+            if increase := totals[name] - self._exported[pid, name]:
+                self._exported[pid, name] += increase
                 counter.inc(increase)
 
+    def _refresh_gauges(self, *, is_exiting: bool) -> None:
+        self._gauges_refreshed_at = now()
         gauges: dict[Gauge, float] = {self._ages.labels(group): age for group, age in self.oldest_holds().items()}
         gauges[self._held] = self.count_held()
         gauges[self._waiting] = self.count_waiting()
         gauges[self._failing] = self.count_failing()
+        self._has_raised_gauge = any(gauges.values())
         for gauge, value in gauges.items():
             gauge.set(0 if is_exiting else value)
 
@@ -165,9 +189,8 @@ class _PrometheusExporter(Exporter):
 
 
 def _refresh_files() -> None:
-    """Do in multiprocess mode what a scrape does otherwise, because no scrape reaches this process."""
     if _is_multiprocess() and (exporter := _EXPORTERS.get(REGISTRY)):
-        exporter.refresh(is_exiting=_publisher().is_finished)
+        exporter.refresh_files()
 
 
 def _publisher() -> Publisher:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import gc
 import weakref
 from concurrent.futures import ThreadPoolExecutor
@@ -105,6 +106,13 @@ def test_group_stays_text(registry):
     with dlm.mutex(name):
         found = scrape(registry)
     assert (found["held",], found["wait_seconds_count", name, "acquired"]) == (1, 1)
+
+
+def test_group_may_be_member_of_string_enum(registry):
+    dlm, groups = Redlock(MemoryServers()), enum.Enum("Group", {"LEADER": "leader"}, type=str)
+    prometheus.instrument(dlm, registry, group=groups)
+    with dlm.mutex("leader"):
+        assert ("oldest_hold_seconds", "leader") in scrape(registry)
 
 
 def test_invalid_arguments_change_nothing(registry):

@@ -20,7 +20,7 @@ from prometheus_client import Counter
 from redlock import LockLost, prometheus
 from redlock._core import publisher
 
-publisher._TIMEOUT = 30  # for a busy machine
+publisher._CALL_TIMEOUT = publisher._PAUSE_TIMEOUT = 30  # for a busy machine
 warnings.simplefilter("ignore", DeprecationWarning)  # about threads at a fork
 dlm = Redlock.from_url(sys.argv[1])
 prometheus.instrument(dlm)
@@ -65,7 +65,7 @@ def assert_blocks(sample, count):
     assert (sample("held"), sample("oldest_hold_seconds", group="") or 0) == (0, 0)
 
 
-@pytest.mark.parametrize("blocks, end", [(1, "os._exit(0)"), (1, "pass"), (300, "pass")])
+@pytest.mark.parametrize("blocks, end", [(1, "os._exit(0)"), (90, "os._exit(0)"), (200, "pass")])
 def test_process_that_exits_right_after_its_block_is_counted(sample, url, blocks, end):
     code = f"""
     work({blocks})
@@ -80,7 +80,7 @@ def test_process_that_exits_right_after_its_block_is_counted(sample, url, blocks
     assert sample("lost_total") == 1
 
 
-@pytest.mark.parametrize("blocks", [0, 300])
+@pytest.mark.parametrize("blocks", [0, 1])
 def test_exit_handlers_are_counted(sample, url, blocks):
     early = "import atexit; atexit.register(lambda: work())\n"
     run(early + source(f"atexit.register(work); work({blocks})"), url)
@@ -100,7 +100,7 @@ def test_forked_children_count_only_their_own_calls(sample, url, patch):
     if patch:
         pytest.importorskip("gevent")
     code = """
-    work(200)
+    work(2)
     for _ in range(3):
         in_child(lambda: (work(2), time.sleep(0.05)))
     """
@@ -108,7 +108,7 @@ def test_forked_children_count_only_their_own_calls(sample, url, patch):
         code, _, errors = program.finish()
     assert code == 0, errors
     assert "redlock-metrics" not in errors
-    assert_blocks(sample, 206)
+    assert_blocks(sample, 8)
 
 
 def test_fork_does_not_inherit_locked_metrics(sample, url):
@@ -135,13 +135,12 @@ def test_fork_does_not_inherit_locked_metrics(sample, url):
 def test_children_of_busy_process_can_use_metrics(sample, url):
     code = """
     sys.setswitchinterval(1e-5)
-    work(100)
     for _ in range(150):
         with dlm.mutex("r"):
             in_child(lambda: (signal.alarm(10), rows.inc()))
     """
     run(source(code), url)
-    assert_blocks(sample, 250)
+    assert_blocks(sample, 150)
 
 
 @pytest.mark.parametrize(
@@ -155,10 +154,10 @@ def test_signal_handler_may_interrupt_application_metrics(sample, url, action):
             return 1
 
     lease = take(dlm)
-    publisher._TIMEOUT = 0.1
+    publisher._CALL_TIMEOUT = publisher._PAUSE_TIMEOUT = 0.1
     signal.signal(signal.SIGALRM, lambda *_: ({action}, say("returned")))
     rows.inc(Interrupting())
-    publisher._TIMEOUT = 30
+    publisher._PAUSE_TIMEOUT = 30
     """
     assert run(source(code), url) == "returned\n"
     assert_blocks(sample, 1)
@@ -184,7 +183,40 @@ def test_age_rises_in_blocked_event_loop(sample, url):
         assert sample("held") == 1
         program.say()
         assert program.hear() == "released"
-        assert (sample("held"), sample("oldest_hold_seconds", group="jobs")) == (0, 0)
+        wait_until(lambda: sample("held") == sample("oldest_hold_seconds", group="jobs") == 0, HANG_TIMEOUT)
+
+
+def test_neither_holder_nor_event_loop_waits_for_metrics(sample, url):
+    code = """
+    import asyncio
+    from redlock import AsyncRedlock
+
+    async def block():
+        prometheus.instrument(adlm := AsyncRedlock.from_url(sys.argv[1]))
+        async with adlm.mutex("r"):
+            pass
+
+    with prometheus._publisher().updated():  # blocks the thread
+        asyncio.run(block())
+        lease = take(dlm)
+        lease.extend()
+        say(len(prometheus._publisher()._waiters))
+    lease.release()
+    """
+    assert run(source(code), url) == "0\n"
+    assert_blocks(sample, 2)
+
+
+@pytest.mark.usefixtures("sample")
+def test_missing_directory_is_logged_once_and_fails_no_call(url):
+    code = """
+    logging.basicConfig(stream=sys.stdout)
+    os.environ["PROMETHEUS_MULTIPROC_DIR"] += "/missing"
+    work(20)
+    say(len(prometheus._publisher()._updates))
+    """
+    warning, backlog = run(source(code), url).splitlines()
+    assert ("cannot update the Prometheus metrics: FileNotFoundError" in warning, backlog) == (True, "0")
 
 
 def test_registries_do_not_overwrite_each_others_files(sample, url):

@@ -60,8 +60,11 @@ class Exporter:
         self._retired_totals: Counter[tuple[int, str]] = Counter()  # of collected managers, by process ID and name
         self._zero_ages: dict[str, float] = {}  # for each group that has had an age
 
-    def prepare(self) -> None:
+    def before_call(self) -> None:
         """Get ready for a call that is about to start."""
+
+    def after_call(self, call: Call) -> None:
+        """React to a call that has ended, after any duration of it was recorded."""
 
     def record(self, duration: Wait | Hold) -> None:
         """Add a duration to its histogram. The caller may be a signal handler or a finalizer."""
@@ -79,15 +82,15 @@ class Exporter:
         earlier = self._timer_of(manager)
         manager.hooks = [*(hook for hook in manager.hooks if hook is not earlier), _Timer(self, group)]
 
-    def totals(self) -> Counter[str]:
-        """Return the counters of :class:`~redlock.Stats` for this process, by name."""
-        totals: Counter[str] = Counter()
+    def totals(self) -> dict[str, int]:
+        """Return this process's number of calls for each of the :data:`OUTCOMES`, and of ``lost`` leases."""
+        totals, pid = dict.fromkeys((*OUTCOMES, "lost"), 0), os.getpid()
         with _MUTEX:
             for peer in self.peers():
                 peer._retire_dead_managers()
-                totals.update({name: peer._retired_totals[os.getpid(), name] for name in (*OUTCOMES, "lost")})
-                for counters in peer._managers.copy():
-                    totals.update(counters.totals())
+                of_managers = [counters.totals() for counters in peer._managers.copy()]
+                for name in totals:
+                    totals[name] += peer._retired_totals[pid, name] + sum(each[name] for each in of_managers)
         return totals
 
     def count_held(self) -> int:
@@ -146,7 +149,7 @@ class _Timer:
 
     @contextmanager
     def __call__(self, call: Call) -> Iterator[None]:
-        self.exporter.prepare()
+        self.exporter.before_call()
         started = now()
         try:
             yield
@@ -155,6 +158,7 @@ class _Timer:
                 self.exporter.record(Wait(now() - started, self.group_of(call.names[0]), call.outcome or "interrupted"))
             elif call.held_for is not None:
                 self.exporter.record(Hold(call.held_for, self.group_of(call.names[0])))
+            self.exporter.after_call(call)
 
     def group_of(self, name: Encodable) -> str:
         """Return a lock's group, or an empty string. A bug in ``group`` must not make a lock call fail."""
@@ -167,7 +171,7 @@ class _Timer:
             warn_once("a lock's metrics have no group, because the group function raised %s", type(error).__name__)
             return ""
         if isinstance(group, str):
-            return group
+            return str.__str__(group)  # the value, rather than the name, of an enum member
         if group is not None:
             kind = type(group).__name__
             warn_once("a lock's metrics have no group, because the group function returned %s, not str", kind)

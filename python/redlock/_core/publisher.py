@@ -5,30 +5,25 @@ A lock call may be a signal handler or a finalizer that has interrupted their ho
 locks have no fork handlers either, so a fork waits until no update is in progress.
 """
 
+import asyncio
 import contextlib
-import logging
 import os
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 
+from redlock._clients.servers import warn_once
 from redlock._core.process import start_thread
 from redlock._redlock import MAX_SECONDS, Latch, is_collecting
 
-logger = logging.getLogger("redlock")
-
 _INTERVAL = 1.0  # seconds between updates, unless a call asks for one
-# Seconds that a fork, a scrape or a call waits for an update, which may be blocked by the code that it has interrupted.
-_TIMEOUT = 1.0
-# How many of a process's first calls wait for their update. RQ forks for each job, and exits right after it with
-# `os._exit`, before a new thread is likely to have caught up. Later calls only wake the thread, which is much faster.
-_WAITING_CALLS = 100
-# After an update, the thread rests for this multiple of the CPU time that it took, because it visits every lease.
-_REST_FACTOR = 30
-_MAX_REST = 5.0  # seconds
 _MAX_BACKLOG = 1000  # updates; a process that is scraped more often needs no thread
+# How long a fork or a scrape, and a call, waits for an update, in seconds. Code that it has interrupted may block that.
+_PAUSE_TIMEOUT = 1.0
+_CALL_TIMEOUT = 0.2
+# How many of a process's calls wait for their update. A new thread is slow, but a running one keeps up without that.
+_MAX_WAITS = 100
 
 
 class Publisher:
@@ -46,7 +41,7 @@ class Publisher:
         self._running = threading.Lock()  # held by the thread
         self._updates: deque[Callable[[], None]] = deque()
         self._waiters: deque[Latch] = deque()
-        self._waiting_calls_left = _WAITING_CALLS
+        self._waits_left = _MAX_WAITS
         self._wakeup = Latch()
 
     def start(self) -> bool:
@@ -61,26 +56,31 @@ class Publisher:
         return True
 
     def queue(self, update: Callable[[], None]) -> None:
-        """Leave an update to the next scrape, or to the thread if many have accumulated."""
+        """Leave an update to the next scrape or flush, or to the thread if many have accumulated."""
         self._updates.append(update)
         if len(self._updates) >= _MAX_BACKLOG:
             self.start()
 
-    def submit(self, update: Callable[[], None]) -> None:
-        """Have an update run as soon as possible, because the process may exit without notice."""
-        self._updates.append(update)
+    def flush(self, *, may_wait: bool) -> None:
+        """Have the queued updates run now, because RQ, Celery and ``multiprocessing`` exit through ``os._exit``."""
         if is_collecting() or sys.is_finalizing():
             return
         if not self.start():
             self._publish()
-        elif self._waiting_calls_left > 0:
-            self._wait_for_thread()
+            return
+
+        if may_wait and self._waits_left and not self._waiters and _is_main_thread_without_loop():
+            self._waits_left -= 1
+            published = Latch()
+            self._waiters.append(published)  # after a timeout, it stays there until the thread is no longer blocked
+            self._wakeup.open()
+            published.wait(_CALL_TIMEOUT)
         else:
             self._wakeup.open()
 
     def pause(self) -> bool:
         """Keep other threads from updating until :meth:`resume`. Return ``False`` after a timeout."""
-        return self._updating.acquire(timeout=_TIMEOUT)
+        return self._updating.acquire(timeout=_PAUSE_TIMEOUT)
 
     def resume(self) -> None:
         """Undo :meth:`pause`, unless that timed out."""
@@ -104,22 +104,14 @@ class Publisher:
         if self._running.locked() or self._updates:  # otherwise this process has made no call
             self._publish()
 
-    def _wait_for_thread(self) -> None:
-        self._waiting_calls_left -= 1
-        published = Latch()
-        self._waiters.append(published)
-        self._wakeup.open()
-        published.wait(_TIMEOUT)
-        if published in self._waiters.copy():
-            self._waiting_calls_left = 0
-
     def _publish(self) -> None:
         try:
             with self.updated() as is_paused:
                 if is_paused:
                     self._refresh()
-        except Exception:  # a full disk must not fail a lock call, or end the thread
-            logger.exception("cannot update the Prometheus metrics")
+        except Exception as error:  # noqa: BLE001 - a full disk must not fail a lock call, or end the thread
+            self._updates.clear()
+            warn_once("cannot update the Prometheus metrics: %s", repr(error))
 
     def _run(self) -> None:
         if not self._running.acquire(blocking=False):  # two callers have started a thread
@@ -128,10 +120,13 @@ class Publisher:
             if os.getpid() != self._pid:  # a greenlet survives a fork, and would print a traceback if it ended there
                 Latch().wait(MAX_SECONDS)
             self._wakeup = Latch()
-            waiter_count, started = len(self._waiters), time.thread_time()
+            waiter_count = len(self._waiters)
             self._publish()
             for _ in range(waiter_count):
                 self._waiters.popleft().open()
-            if self._waiting_calls_left <= 0 and not self._waiters:
-                Latch().wait(min(_REST_FACTOR * (time.thread_time() - started), _MAX_REST))
             self._wakeup.wait(_INTERVAL)
+
+
+def _is_main_thread_without_loop() -> bool:
+    """Return whether the caller may be a job's last step, and can wait without holding up other tasks."""
+    return threading.current_thread() is threading.main_thread() and asyncio._get_running_loop() is None
