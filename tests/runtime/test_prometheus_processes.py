@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import textwrap
 
 import pytest
-from prometheus_client import CollectorRegistry
-from prometheus_client.multiprocess import MultiProcessCollector
 
 from support.locks import HANG_TIMEOUT
+from support.metrics import read_sample
 from support.programs import PRELUDE, Program, run
 from support.servers import wait_until
 
@@ -44,9 +44,7 @@ GEVENT = "from gevent import monkey; monkey.patch_all()\n"
 def sample(tmp_path, monkeypatch):
     """Turn on multiprocess mode for subprocesses. Return a function that reads a series, over all of them."""
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
-    registry = CollectorRegistry()
-    MultiProcessCollector(registry)
-    return lambda name, **labels: registry.get_sample_value(f"redlock_{name}", labels)
+    return functools.partial(read_sample, tmp_path)
 
 
 @pytest.fixture

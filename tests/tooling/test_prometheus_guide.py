@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import re
 import subprocess
@@ -11,10 +12,10 @@ from pathlib import Path
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
-from prometheus_client.multiprocess import MultiProcessCollector
 
 from redlock import Redlock, prometheus
 from support.applications import LONG, running, serving
+from support.metrics import read_sample
 from support.pages import blocks
 from support.servers import wait_until
 from support.tools import require_modules, require_program
@@ -74,9 +75,7 @@ def server(masters, tmp_path, monkeypatch):
 def sample(tmp_path, monkeypatch):
     """Turn on multiprocess mode for subprocesses. Return a function that reads a series, over all of them."""
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
-    registry = CollectorRegistry()
-    MultiProcessCollector(registry)
-    return lambda name, **labels: registry.get_sample_value(f"redlock_{name}", labels)
+    return functools.partial(read_sample, tmp_path)
 
 
 def assert_calls_are_counted(server, sample, count, *, concurrent):
