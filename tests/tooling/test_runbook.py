@@ -32,18 +32,23 @@ ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "runbook.md").read_text()
 (SCRIPT,) = blocks(ROOT / "docs" / "runbook.md")
 
-# Lets a test inject a fault when writes are paused, just before the script asks for the failover.
+# Lets a test inject a fault when writes are paused, just before or after the script asks for the failover.
 BREAKPOINT = """
 import redis, sys
 execute = redis.Redis.execute_command
 
-def execute_after_breakpoint(client, *words, **options):
-    if words[0] == "SENTINEL FAILOVER":
+def stop_if(is_due):
+    if is_due:
         print("breakpoint", flush=True)
         sys.stdin.readline()
-    return execute(client, *words, **options)
 
-redis.Redis.execute_command = execute_after_breakpoint
+def execute_with_breakpoint(client, *words, **options):
+    stop_if(words[0] == "SENTINEL FAILOVER" and WHEN == "before")
+    reply = execute(client, *words, **options)
+    stop_if(words[0] == "SENTINEL FAILOVER" and WHEN == "after")
+    return reply
+
+redis.Redis.execute_command = execute_with_breakpoint
 """
 
 
@@ -85,10 +90,10 @@ class Deployment:
                 self.acknowledged = client.incr("writes")
                 time.sleep(0.005)
 
-    def run(self, fault=lambda _: None, deadline=8):
+    def run(self, fault=lambda _: None, deadline=8, when="before"):
         """Run the script, and call ``fault`` with its program at the breakpoint. Return its exit code and output."""
         code = SCRIPT.code.replace("DEADLINE = 40", f"DEADLINE = {deadline}")
-        with Program(code, prelude=BREAKPOINT) as program:
+        with Program(code, prelude=f"WHEN = {when!r}{BREAKPOINT}") as program:
             if program.hear() and program.hear() == "breakpoint":
                 fault(program)
                 program.say()
@@ -110,8 +115,10 @@ class Deployment:
         require_program("redis-cli")
         commands = re.findall(r"^  (redis-cli .*)", output.replace("NEW_HOST NEW_PORT", self.new_address), re.MULTILINE)
         env = {**os.environ, "REDISCLI_AUTH": "secret"}
-        replies = [subprocess.check_output(shlex.split(each), env=env, text=True).strip() for each in commands]
+        options = {"env": env, "cwd": self.old.directory, "text": True}
+        _, *replies = (subprocess.check_output(shlex.split(each), **options).strip() for each in commands)
         assert [reply for reply in replies if not reply.isdigit()] == ["OK"] * 3
+        assert b"writes" in (self.old.directory / "old-master.rdb").read_bytes()
 
     @property
     def new_address(self):
@@ -171,6 +178,7 @@ def test_busy_lock_survives_failover_with_hung_sentinel_and_no_configuration_fil
 
 
 def test_documented_permissions_suffice_and_old_master_restarts_as_replica(deployment, monkeypatch):
+    require_program("redis-cli")
     for_sentinels, for_servers = re.findall(r"^- On the .*: `(.*)`", PAGE, re.MULTILINE)
     deployment.sentinel.admin.execute_command("ACL SETUSER admin on >pass", *for_sentinels.split())
     for server in deployment.old, deployment.new:
@@ -179,6 +187,10 @@ def test_documented_permissions_suffice_and_old_master_restarts_as_replica(deplo
     monkeypatch.setenv("REDIS_USERNAME", "admin")
 
     assert deployment.run() == (0, f"Done. The new master is {deployment.new.host}:{deployment.new.port}.\n")
+    redis.Redis.from_url(os.environ["SENTINEL_URLS"], protocol=2).sentinel_master(SERVICE)
+    for words in ["ROLE"], ["--rdb", deployment.new.directory / "copy.rdb"]:
+        cli = ["redis-cli", "-e", "-u", deployment.new.url.replace(":secret", "admin:secret"), *words]
+        subprocess.run(cli, check=True)
     deployment.sentinel.kill()  # so that only the file can make it a replica
     deployment.old.restart()
     deployment.assert_failed_over()
@@ -262,6 +274,37 @@ def test_restart_during_pause_is_reported(deployment):
     code, output = deployment.run(restart)
     assert (code, "writes may have been lost" in output) == (1, True), output
     assert deployment.old.client().role()[0] == b"slave"
+
+
+def test_new_master_that_restarts_does_not_erase_the_only_copy(deployment):
+    def restart(_):
+        wait_until(lambda: int(deployment.sentinel.ask("GET-MASTER-ADDR-BY-NAME", SERVICE)[1]) == deployment.new.port)
+        deployment.new.restart()
+
+    code, output = deployment.run(restart, when="after")
+    assert (code, "may lack writes" in output) == (1, True), output
+    assert int(deployment.old.client().get("writes")) == deployment.acknowledged
+    deployment.follow(output)
+
+
+@pytest.mark.parametrize("fault", ["kill", "restart"])
+def test_pause_ends_if_sentinel_crashes_before_promotion(deployment, fault):
+    def crash(_):
+        getattr(deployment.sentinel, fault)()
+        deployment.new.admin.execute_command("ACL SETUSER default +@all")
+
+    deployment.new.admin.execute_command("ACL SETUSER default -slaveof -replicaof")
+    deployment.assert_unchanged(deployment.run(crash, when="after"), "abandoned")
+
+
+def test_pause_continues_if_sentinel_crashes_after_promotion(deployment):
+    def crash(_):
+        wait_until(lambda: deployment.new.client().role()[0] == b"master")
+        deployment.sentinel.kill()
+
+    code, output = deployment.run(crash, deadline=6, when="after")
+    assert (code, "UNFINISHED" in output) == (1, True), output
+    assert int(deployment.new.client().get("writes")) >= deployment.acknowledged
 
 
 def test_breaking_a_lock_finds_all_of_its_names(masters, monkeypatch):
