@@ -63,7 +63,7 @@ def assert_blocks(sample, count):
     assert (sample("held"), sample("oldest_hold_seconds", group="") or 0) == (0, 0)
 
 
-@pytest.mark.parametrize("blocks, end", [(1, "os._exit(0)"), (90, "os._exit(0)"), (200, "pass")])
+@pytest.mark.parametrize("blocks, end", [(1, "os._exit(0)"), (90, "os._exit(0)"), (1, "pass"), (300, "pass")])
 def test_process_that_exits_right_after_its_block_is_counted(sample, url, blocks, end):
     code = f"""
     work({blocks})
@@ -78,7 +78,7 @@ def test_process_that_exits_right_after_its_block_is_counted(sample, url, blocks
     assert sample("lost_total") == 1
 
 
-@pytest.mark.parametrize("blocks", [0, 1])
+@pytest.mark.parametrize("blocks", [0, 1, 300])
 def test_exit_handlers_are_counted(sample, url, blocks):
     early = "import atexit; atexit.register(lambda: work())\n"
     run(early + source(f"atexit.register(work); work({blocks})"), url)
@@ -98,7 +98,7 @@ def test_forked_children_count_only_their_own_calls(sample, url, patch):
     if patch:
         pytest.importorskip("gevent")
     code = """
-    work(2)
+    work(200)
     for _ in range(3):
         in_child(lambda: (work(2), time.sleep(0.05)))
     """
@@ -106,7 +106,7 @@ def test_forked_children_count_only_their_own_calls(sample, url, patch):
         code, _, errors = program.finish()
     assert code == 0, errors
     assert "redlock-metrics" not in errors
-    assert_blocks(sample, 8)
+    assert_blocks(sample, 206)
 
 
 def test_fork_does_not_inherit_locked_metrics(sample, url):
@@ -133,12 +133,13 @@ def test_fork_does_not_inherit_locked_metrics(sample, url):
 def test_children_of_busy_process_can_use_metrics(sample, url):
     code = """
     sys.setswitchinterval(1e-5)
+    work(100)
     for _ in range(150):
         with dlm.mutex("r"):
             in_child(lambda: (signal.alarm(10), rows.inc()))
     """
     run(source(code), url)
-    assert_blocks(sample, 150)
+    assert_blocks(sample, 250)
 
 
 @pytest.mark.parametrize(
