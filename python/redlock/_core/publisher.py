@@ -19,10 +19,10 @@ from redlock._redlock import MAX_SECONDS, Latch, is_collecting
 
 _INTERVAL = 1.0  # seconds between updates, unless a call asks for one
 _MAX_BACKLOG = 1000  # updates; a process that is scraped more often needs no thread
-# How long a fork or a scrape, and a call, waits for an update, in seconds. Code that it has interrupted may block that.
-_PAUSE_TIMEOUT = 1.0
-_CALL_TIMEOUT = 0.2
-# How many of a process's calls wait for their update. A new thread is slow, but a running one keeps up without that.
+# Each wait for an update has a timeout, because the waiter may have interrupted the holder of prometheus-client's lock.
+_PAUSE_TIMEOUT = 1.0  # seconds, for a fork or a scrape
+_CALL_TIMEOUT = 0.2  # seconds, for a lock call
+# How many of a process's calls wait for their update. This covers a short job, without slowing a long-lived worker.
 _MAX_WAITS = 100
 
 
