@@ -6,8 +6,8 @@
 -- leave  Removes a reader, and the lock if no reader is left. Replies 1, or 0 if the caller was not a reader.
 -- read   Replies with the caller's value if the caller is a reader, the writer's if a writer holds the lock, or nil.
 -- list   Replies with the value and remaining time of the next 1,000 readers and of any with the same deadline, and then
---        with the last deadline. Instead of a TTL, it takes the previous page's last deadline. Without the marker, it replies
---        like `read`.
+--        with the last deadline. Instead of a TTL, it takes the previous page's last deadline. If a writer holds the lock,
+--        it replies with that lock's remaining time and then its value. If nobody does, it replies nil.
 -- close  Sets or refreshes the gate, unless it belongs to a writer that has waited at least as long. Replies OK or nil.
 -- open   Removes the gate if it belongs to the caller. Replies 1 or 0.
 local lock, readers, gate = KEYS[1], KEYS[2], KEYS[3]
@@ -30,7 +30,9 @@ if is_taken and action == 'leave' then
     call('del', readers)
     return 0
 elseif is_taken then
-    return action ~= 'join' and string.sub(found, 1, #lock_value + 900) -- the key may hold data of any size
+    local writer = string.sub(found, 1, #lock_value + 900) -- the key may hold data of any size
+    if action == 'list' then return {call('pttl', lock), writer} end
+    return action ~= 'join' and writer
 end
 
 local top = call('zrange', readers, -2, -1, 'withscores')

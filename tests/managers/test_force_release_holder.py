@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import threading
 import time
@@ -12,8 +13,8 @@ import pytest
 from redlock import LockLost, QuorumUnavailable, Redlock
 from redlock._core.types import digest
 from redlock._redlock import READ_LOCK_MARKER
-from redlock.testing import MemoryServers
-from support.locks import TTL_MS, held, manager, nothing_left, occupy, take
+from redlock.testing import MemoryServer, MemoryServers
+from support.locks import TTL_MS, held, manager, nothing_left, occupy, take, with_long_timeout
 
 pytestmark = pytest.mark.one_python
 
@@ -171,6 +172,56 @@ def test_reader_that_leaves_during_query_leaves_no_holder(masters, make_proxy, i
         reading.result()
     assert "readers" not in {str(holder) for status in statuses if status for holder in status.holders}
     assert not any(released)
+
+
+@pytest.fixture(params=["native", "delegates", "memory"])
+def takeover(request, interface, masters, make_proxy, monkeypatch):
+    """An operator's manager, and a write lock that replaces a reader just before the operator lists the readers."""
+
+    def take_over():
+        if not writer.lease:
+            reader.release()
+            writer.acquire()
+
+    def run_script(server, script, *words):
+        if b"list" in words:
+            take_over()
+        return original(server, script, *words)
+
+    async def forward(sink, data, *, up):
+        if b"\r\nlist\r\n" in data:
+            await asyncio.to_thread(take_over)
+        await original(sink, data, up=up)
+
+    if request.param == "memory":
+        items, original = MemoryServers(1), MemoryServer.eval
+        monkeypatch.setattr(MemoryServer, "eval", run_script)
+        dlm, operator = Redlock(items), interface.redlock(items)
+    else:
+        (server,) = masters(1)
+        proxy = make_proxy(server)
+        original, proxy._write = proxy._write, forward
+        dlm = manager([server])
+        operator = interface.manager([with_long_timeout(proxy)], delegates=request.param == "delegates")
+    reader, writer = dlm.rwlock("r").read.acquire(), dlm.rwlock("r", ttl=300, owner="writer").write
+    yield operator, writer
+    writer.release()
+
+
+@pytest.mark.parametrize("query", ["status", "locks"])
+def test_writer_that_takes_over_during_query_is_listed(takeover, query):
+    operator, _ = takeover
+    status = operator.status("r") if query == "status" else operator.locks()[0]
+    (holder,) = status.holders
+    assert (holder.state, holder.owner, holder.type, holder.servers) == ("held", "writer", "string", 1)
+    assert 200 < holder.remaining <= 300
+    assert holder.digest == holder_of(operator, "writer").digest
+
+
+def test_writer_that_takes_over_during_forced_release_keeps_its_lock(takeover):
+    operator, writer = takeover
+    assert operator.force_release("r") is False
+    assert writer.lease.owned()
 
 
 def test_digest_may_be_pasted():

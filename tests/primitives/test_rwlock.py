@@ -12,6 +12,7 @@ import random
 import sys
 import threading
 import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, wait
 from types import SimpleNamespace
 
@@ -299,7 +300,9 @@ def test_in_memory_servers_match_lua_script(masters):
         else:
             keys = [b"r", READERS.encode(), GATE.encode()][: 2 + (action in {b"join", b"close", b"open"})]
             reply = client.eval(READ_LOCK_SCRIPT, len(keys), *keys, action, key, ttl, waited)
-        reply = sorted(reply[::2]) if isinstance(reply, list) else True if reply == b"OK" else reply or None
+        if isinstance(reply, list):
+            reply = Counter(round(each, -6) if isinstance(each, int) else each for each in reply)
+        reply = True if reply == b"OK" else reply or None
         return reply, *((client.get(name), round(client.pttl(name), -6)) for name in (b"r", GATE.encode()))
 
     for _ in range(3000):
