@@ -90,6 +90,22 @@ fn long_job_does_not_starve_others_without_queue() {
     }
 }
 
+/// The smaller semaphore can't use a substitute beyond its size, so the first permit must be left to the polls again.
+#[test]
+fn smaller_semaphore_is_served_without_queue() {
+    for busy_callers in [8, 15, 50] {
+        let mut network = server_without_queue();
+        for permit in [b"r0", b"r1"] {
+            network.servers[0].master.store(permit, b"a long job", 1500);
+        }
+        start_loops(&mut network, &semaphore(4), busy_callers, Duration::from_millis(20));
+        network.run_until(3 * SECOND);
+        let blocks = start_loops(&mut network, &semaphore(2), 1, Duration::ZERO);
+        network.run_until(5 * SECOND);
+        assert!(blocks.load(Ordering::Relaxed) > 0, "starved beside {busy_callers} busy callers");
+    }
+}
+
 /// Without `MGET`, each poll reads a single permit, so every permit that is left to the polls stands idle for long.
 #[test]
 fn only_one_permit_is_left_idle_without_queue_and_mget() {
