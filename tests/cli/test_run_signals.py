@@ -328,6 +328,7 @@ def assert_worker_finishes_after_one_sigterm(job, status):
 
 
 def end_command(job):
+    wait_until(lambda: state(job.command) == "S")  # Bash can miss a signal while it handles another
     os.kill(job.command, signal.SIGUSR2)
     wait_until(lambda: state(job.command) == "", what="the command's exit")
 
@@ -339,6 +340,7 @@ def test_second_sigterm_goes_to_group(masters, tmp_path):
         time.sleep(0.5)  # or it would be the same request
         job.run.terminate()
         job.wait_for_signals(ONE_SIGTERM)
+        wait_until(lambda: job.errors().count("asked") == 2)
         end_command(job)
         assert_worker_finishes_after_one_sigterm(job, 0)
 
