@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from redlock import AsyncRedlock, Redlock
 from redlock._clients.servers import warn_once
-from redlock._core.metrics import OUTCOMES, Exporter, Hold, Wait, check_group
+from redlock._core.metrics import OUTCOMES, Exporter, Hold, Wait, check_arguments
 from redlock._core.publisher import Publisher
 from redlock._core.registry import Registry
 from redlock._redlock import now
@@ -51,7 +51,9 @@ def instrument(
     - ``redlock_oldest_hold_seconds``: the age of the oldest lease that keeps others out, by ``group``. It does not
       cover ``lock()``. Zero or absent while a group holds nothing.
     - ``redlock_waiting``: calls currently waiting for a lock, as in :class:`~redlock.Stats`.
-    - ``redlock_failing``: servers that cannot grant locks.
+    - ``redlock_failing``: servers that cannot grant locks. A worker that has ended can leave this above zero.
+    - ``redlock_last_failure_timestamp_seconds``: the Unix time at which ``redlock_failing`` was last seen above zero,
+      or 0 if it never was. Use this one for alerts.
     - ``redlock_calls_total``: acquisition calls, by ``outcome``: ``acquired``, ``contended`` or ``unavailable``.
     - ``redlock_lost_total``: lost leases.
     - ``redlock_wait_seconds``: a histogram of the time that acquisition calls took, by ``group`` and ``outcome``. That
@@ -64,28 +66,33 @@ def instrument(
     In multiprocess mode, a thread writes each call's counts, and refreshes the gauges once a second, or less often with
     over 10,000 leases. Because a worker may exit through ``os._exit``, the main thread's first 100 releases or failed
     calls wait for that write, for at most 0.2 seconds each. Later calls, other threads and event loops only wake the
-    thread, so ``os._exit`` right after one of those can lose its counts, as a kill can.
+    thread, so ``os._exit`` right after one of those can lose its counts, as a kill can. A worker of
+    ``multiprocessing`` also writes its metrics when its function returns.
 
     Args:
         manager: The manager to instrument. Instrumentation does not keep the manager alive.
-        registry: The registry for the metrics. Defaults to the global one. Ignored in multiprocess mode, where
-            ``MultiProcessCollector`` reads the metrics of all processes from their files.
+        registry: The registry for the metrics. Defaults to the global one. Any other gets no metrics in multiprocess
+            mode, where ``MultiProcessCollector`` reads those of all processes from their files.
         group: A function that maps a lock's name to the ``group`` label, which is otherwise empty. It receives the name
             as text, without the manager's prefix; of several names, the first. It should return one of a few strings,
-            or ``None`` for no group. Any other result, or an exception, is logged once and counts as ``None``. It may
-            be called in any thread.
+            or ``None`` for no group. Any other result, or an exception, is logged once and counts as ``None``. It must
+            not be slow, acquire a lock of any kind, or return many different values, because it runs in each call and
+            each refresh of the gauges, in any thread, and each value adds series.
 
     Raises:
-        TypeError: ``group`` is not callable, or ``registry`` is not a registry.
+        TypeError: ``manager`` is not a manager, ``group`` is not callable, or ``registry`` is not a registry.
         ValueError: The registry already has another metric with one of these names.
     """
-    check_group(group)
+    check_arguments(manager, group)
     _check_registry(registry)
-    if registry is None or _is_multiprocess():  # two sets of metrics would overwrite each other's files
+    if registry is None:
         registry = REGISTRY
-    if registry not in _EXPORTERS:
-        _register_exporter(registry)
-    _EXPORTERS[registry].add(manager, group)
+    # In multiprocess mode, two sets of metrics would overwrite each other's files.
+    owner = REGISTRY if _is_multiprocess() else registry
+    exporter = _EXPORTERS.get(owner) or _EXPORTERS.setdefault(owner, _PrometheusExporter(owner))
+    if registry is owner:  # otherwise either registry may have a `MultiProcessCollector`, with the same names
+        _register(exporter, registry)
+    exporter.add(manager, group)
 
 
 def _check_registry(registry: object) -> None:
@@ -93,15 +100,13 @@ def _check_registry(registry: object) -> None:
         raise TypeError(f"registry must be a CollectorRegistry, not {type(registry).__name__}: {registry!r:.80}")
 
 
-def _register_exporter(registry: CollectorRegistry) -> None:
-    exporter = _PrometheusExporter()
-    if _EXPORTERS.setdefault(registry, exporter) is not exporter:  # another thread was faster
-        return
+def _register(exporter: "_PrometheusExporter", registry: CollectorRegistry) -> None:
+    """Register ``exporter`` unless it is registered now. A test fixture may have undone an earlier registration."""
     try:
         registry.register(exporter)
     except ValueError as error:
-        del _EXPORTERS[registry]
-        raise ValueError(f"{error}; delete the code that defines them, such as a pasted recipe") from error
+        if exporter not in registry._collector_to_names:
+            raise ValueError(f"{error}; remove the collector that has them, or pass another registry") from error
 
 
 def _is_multiprocess() -> bool:
@@ -111,8 +116,9 @@ def _is_multiprocess() -> bool:
 class _PrometheusExporter(Exporter):
     """The collector for one registry. Its metrics are only used through the :class:`Publisher`."""
 
-    def __init__(self) -> None:
+    def __init__(self, registry: CollectorRegistry) -> None:
         super().__init__()
+        self._registry = weakref.ref(registry)
         counter = functools.partial(Counter, registry=None)
         gauge = functools.partial(Gauge, registry=None)
         histogram = functools.partial(Histogram, registry=None, buckets=_BUCKETS)
@@ -120,16 +126,23 @@ class _PrometheusExporter(Exporter):
         self._ages = gauge("redlock_oldest_hold_seconds", "Oldest hold's age.", ["group"], multiprocess_mode="livemax")
         self._waiting = gauge("redlock_waiting", "Waiting calls.", multiprocess_mode="livesum")
         self._failing = gauge("redlock_failing", "Unusable servers.", multiprocess_mode="livemax")
+        self._failed_at = gauge(
+            "redlock_last_failure_timestamp_seconds", "When a server was last unusable.", multiprocess_mode="livemax"
+        )
         self._waits = histogram("redlock_wait_seconds", "Wait times.", ["outcome", "group"])
         self._holds = histogram("redlock_hold_seconds", "Hold times.", ["group"])
         calls = counter("redlock_calls", "Acquire calls.", ["outcome"])
         lost = counter("redlock_lost", "Lost locks.")
 
-        self._metrics = [self._held, self._ages, self._waiting, self._failing, self._waits, self._holds, calls, lost]
+        gauges = [self._held, self._ages, self._waiting, self._failing, self._failed_at]
+        self._metrics = [*gauges, self._waits, self._holds, calls, lost]
         self._counters = {outcome: calls.labels(outcome) for outcome in OUTCOMES} | {"lost": lost}
         self._exported: collections.Counter[tuple[int, str]] = collections.Counter()  # by process ID and name
         self._gauges_refreshed_at = 0.0
         self._has_raised_gauge = False
+
+    def is_obsolete(self) -> bool:
+        return self._registry() is None
 
     def before_call(self) -> None:
         if _is_multiprocess():
@@ -140,6 +153,8 @@ class _PrometheusExporter(Exporter):
 
     def after_call(self, call: Call) -> None:
         if _is_multiprocess():
+            if call.failed:  # a short job must report a failing server too
+                _publisher().queue(self._expect_raised_gauge)
             is_holding = call.outcome in {"acquired", "extended"}  # a wait would use up the lock's validity
             _publisher().flush(may_wait=not is_holding)
 
@@ -178,8 +193,13 @@ class _PrometheusExporter(Exporter):
         gauges[self._waiting] = self.count_waiting()
         gauges[self._failing] = self.count_failing()
         self._has_raised_gauge = any(gauges.values())
+        if gauges[self._failing]:
+            self._failed_at.set_to_current_time()  # unlike the other gauges, this stays true after the process ends
         for gauge, value in gauges.items():
             gauge.set(0 if is_exiting else value)
+
+    def _expect_raised_gauge(self) -> None:
+        self._has_raised_gauge = True
 
     def _observe(self, duration: Wait | Hold) -> None:
         if isinstance(duration, Wait):
@@ -205,3 +225,4 @@ _PUBLISHERS: dict[int, Publisher] = {}  # by process ID
 atexit.register(lambda: _publisher().finish())
 if hasattr(os, "register_at_fork"):  # not on Windows
     os.register_at_fork(before=lambda: _publisher().pause(), after_in_parent=lambda: _publisher().resume())
+    os.register_at_fork(after_in_child=_PUBLISHERS.clear)  # the child may have a dead ancestor's process ID

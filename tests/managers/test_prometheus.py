@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import gc
+import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,10 +12,10 @@ import pytest
 from prometheus_client import CollectorRegistry, Counter, generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 
-from redlock import LockLost, Redlock, prometheus
+from redlock import LockLost, Redlock, otel, prometheus
 from redlock.testing import MemoryServers
 from support import loops, programs
-from support.locks import TTL_MS, amanager, flush, manager, take
+from support.locks import HANG_TIMEOUT, TTL_MS, amanager, flush, manager, take
 from support.servers import wait_until
 
 
@@ -45,11 +46,13 @@ def test_every_series_matches_calls(masters, interface, registry):
     assert not dlm.lock("plain", TTL_MS)
 
     assert (during["held",], during["oldest_hold_seconds", "a"] > 0.04) == (1, True)
+    assert during["last_failure_timestamp_seconds",] == 0
     assert scrape(registry) == {
         ("held",): 0,
         ("oldest_hold_seconds", "a"): 0,
         ("waiting",): 0,
         ("failing",): 1,
+        ("last_failure_timestamp_seconds",): pytest.approx(time.time(), abs=HANG_TIMEOUT),
         ("lost_total",): 1,
         ("calls_total", "acquired"): 2,
         ("calls_total", "contended"): 2,
@@ -84,6 +87,32 @@ def test_managers_share_series_and_second_call_replaces_first(masters, registry)
     assert found_elsewhere["calls_total", "acquired"] == found_elsewhere["wait_seconds_count", "", "acquired"] == 2
 
 
+def test_unregistered_metrics_are_registered_again(registry):
+    dlm = Redlock(MemoryServers())
+    for count in 1, 2:
+        prometheus.instrument(dlm, registry)
+        take(dlm).release()
+        assert scrape(registry)["hold_seconds_count", ""] == count
+        for collector in list(registry._collector_to_names):
+            registry.unregister(collector)
+
+    Counter("redlock_lost", "Lost locks.", registry=registry)
+    with pytest.raises(ValueError, match="redlock_lost"):
+        prometheus.instrument(dlm, registry)
+
+
+def test_hooks_of_collected_registries_are_dropped(registry):
+    dlm = Redlock(MemoryServers())
+    dlm.hooks = [own := lambda _: None]
+    prometheus.instrument(dlm, registry)
+    for _ in range(3):
+        gc.collect()
+        prometheus.instrument(dlm, CollectorRegistry())
+    assert (len(dlm.hooks), dlm.hooks[0]) == (3, own)
+    take(dlm).release()
+    assert scrape(registry)["hold_seconds_count", ""] == 1
+
+
 def test_manager_is_not_kept_alive_even_by_its_group(registry):
     class Grouping(Redlock):
         def group(self, name):
@@ -108,6 +137,13 @@ def test_group_stays_text(registry):
     assert (found["held",], found["wait_seconds_count", name, "acquired"]) == (1, 1)
 
 
+def test_lone_surrogate_in_group_is_escaped(registry):
+    dlm = Redlock(MemoryServers())
+    prometheus.instrument(dlm, registry, group=lambda _: "a\udce9")
+    with dlm.mutex("r"):
+        assert ("oldest_hold_seconds", r"a\udce9") in scrape(registry)
+
+
 def test_group_may_be_member_of_string_enum(registry):
     dlm, groups = Redlock(MemoryServers()), enum.Enum("Group", {"LEADER": "leader"}, type=str)
     prometheus.instrument(dlm, registry, group=groups)
@@ -121,14 +157,35 @@ def test_invalid_arguments_change_nothing(registry):
         prometheus.instrument(dlm, registry, group="orders")
     with pytest.raises(TypeError, match="registry must be a CollectorRegistry, not method_descriptor"):
         prometheus.instrument(dlm, str.upper)
-    pasted = Counter("redlock_lost", "Lost locks.", registry=registry)
-    with pytest.raises(ValueError, match=r"redlock_lost.* pasted recipe"):
+    rival = Counter("redlock_lost", "Lost locks.", registry=registry)
+    with pytest.raises(ValueError, match=r"redlock_lost.* another registry"):
         prometheus.instrument(dlm, registry)
     assert not dlm.hooks
 
-    registry.unregister(pasted)
+    registry.unregister(rival)
     prometheus.instrument(dlm, registry)
     assert scrape(registry)["lost_total",] == 0
+
+
+@pytest.mark.parametrize("exporter", [prometheus, otel], ids=["prometheus", "otel"])
+@pytest.mark.parametrize("wrong", [Redlock, None, "redis://:secret@a"], ids=["class", "None", "URL"])
+def test_wrong_manager_changes_nothing(exporter, wrong):
+    with pytest.raises(TypeError, match=r"^manager must be an instance of Redlock or AsyncRedlock, not \w+$"):
+        exporter.instrument(wrong)
+    assert not Redlock.hooks
+
+
+def test_manager_may_be_forwarding_wrapper(registry):
+    dlm = Redlock(MemoryServers())
+
+    class Wrapper:
+        __getattr__ = dlm.__getattribute__
+        __setattr__ = dlm.__setattr__
+
+    prometheus.instrument(wrapper := Wrapper(), registry)
+    take(wrapper).release()
+    found = scrape(registry)
+    assert found["calls_total", "acquired"] == found["hold_seconds_count", ""] == 1
 
 
 @pytest.mark.parametrize("extra, package", [("prometheus", "prometheus_client"), ("otel", "opentelemetry")])

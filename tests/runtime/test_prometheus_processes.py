@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import functools
+import subprocess
+import sys
 import textwrap
+import time
 
 import pytest
 
@@ -83,6 +86,97 @@ def test_exit_handlers_are_counted(sample, url, blocks):
     early = "import atexit; atexit.register(lambda: work())\n"
     run(early + source(f"atexit.register(work); work({blocks})"), url)
     assert_blocks(sample, blocks + 2)
+
+
+JOBS = """
+import asyncio, multiprocessing
+from redlock import AsyncRedlock
+
+async def block():
+    prometheus.instrument(adlm := AsyncRedlock.from_url(sys.argv[1]))
+    async with adlm.mutex("r"):
+        while not prometheus._EXPORTERS[prometheus.REGISTRY]._has_raised_gauge:
+            await asyncio.sleep(0.01)
+        disable_thread()
+
+def disable_thread():
+    def refresh(refresh=prometheus._publisher()._refresh):
+        if threading.current_thread() is threading.main_thread():
+            refresh()
+
+    prometheus._publisher()._refresh = refresh
+
+def job(kind):
+    if kind == "asyncio":
+        asyncio.run(block())
+    else:
+        disable_thread()
+        dlm.lock("plain", 1000) if kind == "lock" else work(101)
+
+if sys.argv[3] == "on import":
+    work()
+    say()
+if __name__ == "__main__":
+    for kind in "lock", "asyncio", "blocks":
+        worker = multiprocessing.get_context(sys.argv[2]).Process(target=job, args=[kind])
+        worker.start()
+        worker.join()
+        assert worker.exitcode == 0
+"""
+
+
+@pytest.mark.parametrize("first_call", ["in job", "on import"])
+@pytest.mark.parametrize(
+    "method", ["fork", *(pytest.param(each, marks=pytest.mark.slow) for each in ("forkserver", "spawn"))]
+)
+def test_multiprocessing_worker_is_counted_when_it_returns(sample, url, tmp_path, method, first_call):
+    """The workers' threads write no counter or gauge, as if each worker had returned too soon for that."""
+    (script := tmp_path / "jobs.py").write_text(PRELUDE + source(JOBS))
+    imports = subprocess.check_output([sys.executable, script, url, method, first_call]).count(b"\n")
+    assert sample("calls_total", outcome="acquired") == imports + 103
+    assert sample("hold_seconds_count", group="") == imports + 102
+    assert (sample("held"), sample("oldest_hold_seconds", group="")) == (0, 0)
+
+
+def test_short_job_leaves_time_of_server_failure(sample, masters):
+    servers = masters(3)
+    servers[0].kill()
+    code = """
+    exporter = prometheus._EXPORTERS[prometheus.REGISTRY]
+    exporter._gauges_refreshed_at = prometheus.now()
+    prometheus._GAUGE_INTERVAL = 60  # the job is too short for a regular refresh
+    dlm.servers[1].client_pause(100)  # so that the call meets the failure before it has a majority
+    work()
+    os._exit(0)
+    """
+    started = time.time()
+    run(source(code), ",".join(server.url for server in servers))
+    assert started < sample("last_failure_timestamp_seconds") < time.time()
+
+
+def test_empty_file_fails_no_scrape(sample, url, tmp_path):
+    """A worker leaves one if it exits while the thread creates it."""
+    (tmp_path / "histogram_1.db").touch()
+    run(source("work()"), url)
+    assert_blocks(sample, 1)
+
+
+def test_worker_with_process_id_of_dead_ancestor_is_counted(sample, url):
+    code = """
+    def worker():
+        os.getpid = lambda: ancestor
+        publisher._CALL_TIMEOUT = 3  # an inherited publisher has no thread
+        work()
+
+    ancestor = os.getpid()
+    prometheus._publisher().start()
+    while not prometheus._publisher()._running.locked():
+        time.sleep(0.01)
+    in_child(lambda: in_child(worker))
+    os._exit(0)
+    """
+    run(source(code), url)
+    assert_blocks(sample, 1)
 
 
 def test_process_that_exits_with_a_lease_leaves_no_hold(sample, url):
@@ -229,6 +323,32 @@ def test_registries_do_not_overwrite_each_others_files(sample, url):
     """
     run(source(code), url)
     assert_blocks(sample, 3)
+
+
+@pytest.mark.parametrize("is_collector_first", [True, False])
+def test_global_registry_may_have_multiprocess_collector(sample, url, is_collector_first):
+    steps = ["MultiProcessCollector(REGISTRY)", "prometheus.instrument(dlm, CollectorRegistry())"]
+    code = f"""
+    from prometheus_client import REGISTRY, CollectorRegistry, generate_latest
+    from prometheus_client.multiprocess import MultiProcessCollector
+    from redlock import prometheus
+
+    dlm = Redlock.from_url(sys.argv[1])
+    {"; ".join(steps if is_collector_first else reversed(steps))}
+    take(dlm).release()
+    say(generate_latest().count(b"# TYPE redlock_held "))
+    """
+    assert [run(code, url) for _ in range(2)] == ["1\n"] * 2
+    assert_blocks(sample, 2)
+
+
+@pytest.mark.usefixtures("sample")
+def test_global_registry_has_own_process_by_default(url):
+    code = """
+    work()
+    say(prometheus.REGISTRY.get_sample_value("redlock_hold_seconds_count", {"group": ""}))
+    """
+    assert run(source(code), url) == "1.0\n"
 
 
 def test_process_without_threads_is_counted(sample, url):

@@ -12,9 +12,10 @@ from typing import NamedTuple, TypeAlias
 from redlock._clients.servers import ServerSet, warn_once
 from redlock._core.redlock import BaseRedlock
 from redlock._core.registry import Registry
+from redlock._core.state import ManagerState
 from redlock._core.types import Encodable, as_text
 from redlock._redlock import Counters, now
-from redlock.instrumentation import Call
+from redlock.instrumentation import Call, Hook
 
 Group: TypeAlias = Callable[[str], str | None]
 """A function that maps a lock's name to the name of its group, if it has one."""
@@ -43,8 +44,10 @@ class Hold(NamedTuple):
     group: str
 
 
-def check_group(group: object) -> None:
-    """Raise ``TypeError`` unless ``group`` is a function or ``None``."""
+def check_arguments(manager: object, group: object) -> None:
+    """Raise ``TypeError`` unless ``manager`` is a manager or forwards to one, and ``group`` is callable or ``None``."""
+    if not isinstance(getattr(manager, "_redlock_state", None), ManagerState):
+        raise TypeError(f"manager must be an instance of Redlock or AsyncRedlock, not {type(manager).__name__}")
     if group is not None and not callable(group):
         raise TypeError(f"group must be a function of the lock name, not {type(group).__name__}: {group!r:.80}")
 
@@ -70,17 +73,25 @@ class Exporter:
         """Add a duration to its histogram. The caller may be a signal handler or a finalizer."""
         raise NotImplementedError
 
+    def is_obsolete(self) -> bool:
+        """Return whether nobody can read these metrics again."""
+        return False
+
     def peers(self) -> Sequence["Exporter"]:
         """Return the exporters that share this one's series, including itself."""
         return [self]
 
     def add(self, manager: BaseRedlock, group: Group | None) -> None:
-        """Count and time a manager's calls, without keeping the manager alive. Replaces its earlier ``group``."""
+        """Count and time a manager's calls, without keeping the manager alive.
+
+        This replaces the manager's earlier ``group``, and removes its hooks for obsolete exporters.
+        """
         with _MUTEX:
             self._retire_dead_managers()
             self._managers[manager._redlock_state.counters] = weakref.ref(manager)
         earlier = self._timer_of(manager)
-        manager.hooks = [*(hook for hook in manager.hooks if hook is not earlier), _Timer(self, group)]
+        others = [hook for hook in manager.hooks if hook is not earlier and not _is_obsolete(hook)]
+        manager.hooks = [*others, _Timer(self, group)]
 
     def totals(self) -> dict[str, int]:
         """Return this process's number of calls for each of the :data:`OUTCOMES`, and of ``lost`` leases."""
@@ -171,8 +182,12 @@ class _Timer:
             warn_once("a lock's metrics have no group, because the group function raised %s", type(error).__name__)
             return ""
         if isinstance(group, str):
-            return str.__str__(group)  # the value, rather than the name, of an enum member
+            return str.encode(group, errors="backslashreplace").decode()  # of an enum member, this is the value
         if group is not None:
             kind = type(group).__name__
             warn_once("a lock's metrics have no group, because the group function returned %s, not str", kind)
         return ""
+
+
+def _is_obsolete(hook: Hook) -> bool:
+    return isinstance(hook, _Timer) and hook.exporter.is_obsolete()

@@ -43,6 +43,15 @@ class Publisher:
         self._waiters: deque[Latch] = deque()
         self._waits_left = _MAX_WAITS
         self._wakeup = Latch()
+        util = sys.modules.get("multiprocessing.util")
+        if util and hasattr(util, "Finalize"):  # another thread may still be importing it
+            self._add_finalizer()
+            util.register_after_fork(self, Publisher._add_finalizer)  # a worker discards any from its own imports
+
+    def _add_finalizer(self) -> None:
+        """Publish when a ``multiprocessing`` worker returns, which may skip ``atexit``. Its threads can run on."""
+        if os.getpid() == self._pid:
+            sys.modules["multiprocessing.util"].Finalize(None, self._publish_if_used, exitpriority=-1)
 
     def start(self) -> bool:
         """Start the thread if necessary, and return whether there is one."""
@@ -101,6 +110,9 @@ class Publisher:
     def finish(self) -> None:
         """Stop the thread, and run the last updates."""
         self.is_finished = True
+        self._publish_if_used()
+
+    def _publish_if_used(self) -> None:
         if self._running.locked() or self._updates:  # otherwise this process has made no call
             self._publish()
 
