@@ -90,9 +90,9 @@ class Deployment:
                 self.acknowledged = client.incr("writes")
                 time.sleep(0.005)
 
-    def run(self, fault=lambda _: None, deadline=8, when="before"):
+    def run(self, fault=lambda _: None, deadline=8, when="before", pause=50):
         """Run the script, and call ``fault`` with its program at the breakpoint. Return its exit code and output."""
-        code = SCRIPT.code.replace("DEADLINE = 40", f"DEADLINE = {deadline}")
+        code = SCRIPT.code.replace("DEADLINE = 40", f"DEADLINE = {deadline}").replace("PAUSE = 50", f"PAUSE = {pause}")
         with Program(code, prelude=f"WHEN = {when!r}{BREAKPOINT}") as program:
             if program.hear() and program.hear() == "breakpoint":
                 fault(program)
@@ -110,15 +110,29 @@ class Deployment:
         before = self.acknowledged
         wait_until(lambda: self.acknowledged > before, 2)
 
+    def commands(self, text):
+        """Return the commands for the old master that the script has printed, or that the page lists."""
+        text = text.replace("NEW_HOST NEW_PORT", self.new_address)
+        text = text.replace("OLD_HOST", self.old.host).replace("OLD_PORT", str(self.old.port))
+        return re.findall(r"^ +(?:\$ )?(redis-cli .*)", text, re.MULTILINE)
+
+    def execute(self, *commands):
+        require_program("redis-cli")
+        options = {"env": {**os.environ, "REDISCLI_AUTH": "secret"}, "cwd": self.old.directory, "text": True}
+        for command in commands:
+            assert re.fullmatch(r"OK|\d*", subprocess.check_output(shlex.split(command), **options).strip()), command
+
     def follow(self, output):
         """Run the commands that the script has printed."""
-        require_program("redis-cli")
-        commands = re.findall(r"^  (redis-cli .*)", output.replace("NEW_HOST NEW_PORT", self.new_address), re.MULTILINE)
-        env = {**os.environ, "REDISCLI_AUTH": "secret"}
-        options = {"env": env, "cwd": self.old.directory, "text": True}
-        _, *replies = (subprocess.check_output(shlex.split(each), **options).strip() for each in commands)
-        assert [reply for reply in replies if not reply.isdigit()] == ["OK"] * 3
-        assert b"writes" in (self.old.directory / "old-master.rdb").read_bytes()
+        self.execute(*self.commands(output))
+        assert self.writes_in("old-master-final.rdb") >= self.acknowledged
+
+    def writes_in(self, copy):
+        server = self._own(Server(self.old.kind, "--dir", str(self.old.directory), "--dbfilename", copy))
+        return int(server.get("writes"))
+
+    def wait_for_promotion(self):
+        wait_until(lambda: int(self.sentinel.ask("GET-MASTER-ADDR-BY-NAME", SERVICE)[1]) == self.new.port)
 
     @property
     def new_address(self):
@@ -245,9 +259,63 @@ def test_printed_commands_finish_failover_to_frozen_replica(deployment):
     code, output = deployment.run(lambda _: deployment.new.freeze(), deadline=1)
     assert (code, "UNFINISHED" in output, "writes may be lost" in output) == (1, True, True)
     deployment.new.thaw()
-    wait_until(lambda: int(deployment.sentinel.ask("GET-MASTER-ADDR-BY-NAME", SERVICE)[1]) == deployment.new.port)
+    deployment.wait_for_promotion()
     deployment.follow(output)
     deployment.assert_failed_over()
+
+
+def test_second_copy_has_writes_that_followed_first_pause(deployment):
+    def freeze(_):
+        deployment.wait_for_promotion()
+        deployment.new.freeze()
+
+    code, output = deployment.run(freeze, deadline=3, when="after", pause=8)
+    assert (code, "UNFINISHED" in output) == (1, True), output
+    assert deployment.commands(output) == deployment.commands(PAGE)
+    early_copy, pause, second_copy, *demotion = deployment.commands(output)
+    deployment.execute(early_copy)
+    in_early_copy = deployment.writes_in("old-master.rdb")
+    wait_until(lambda: deployment.acknowledged > in_early_copy + 20)
+
+    deployment.execute(pause, second_copy)
+    deployment.new.restart()
+    deployment.execute(*demotion)
+    wait_until(lambda: deployment.old.info("master_link_status") == "up", GOSSIP)
+    assert deployment.writes_in("old-master-final.rdb") >= deployment.acknowledged
+    assert deployment.writes_in("old-master.rdb") == in_early_copy
+
+
+def test_replica_that_is_down_is_named_and_counted(deployment, spawn):
+    down = spawn("--masterauth", "secret", "--replicaof", deployment.old.host, str(deployment.old.port))
+    wait_until(lambda: deployment.old.info("connected_slaves") == 2, GOSSIP)
+    deployment.sentinel.restart()  # it would notice the replica only after ten seconds
+    wait_until(lambda: len(deployment.sentinel.admin.sentinel_slaves(SERVICE)) == 2, GOSSIP)
+    down.kill()
+    deployment.sentinel.ask("SET", SERVICE, "down-after-milliseconds", "2000")
+    wait_until(lambda: any(each["is_sdown"] for each in deployment.sentinel.admin.sentinel_slaves(SERVICE)))
+
+    code, output = deployment.run()
+    assert (code, f"SKIPPED: replica {down.host}:{down.port} is down" in output) == (0, True), output
+    down.start()
+    wait_until(lambda: deployment.new.info("connected_slaves") == 1, GOSSIP)
+    down.admin.replicaof(deployment.new.host, deployment.new.port)
+    wait_until(lambda: deployment.new.info("connected_slaves") == 2, GOSSIP)
+
+
+@pytest.mark.parametrize("urls", ["{good} {bad}", "{good},{bad}", "{bad}, {good},", "{good}\n{bad_in_query}"])
+def test_sentinel_with_wrong_password_is_named_without_it(kind, spawn, monkeypatch, urls):
+    master = spawn()
+    with contextlib.ExitStack() as stack:
+        good, bad = sentinels = [Sentinel(kind, master, "with,comma") for _ in "ab"]
+        for each in sentinels:
+            stack.callback(each.stop)
+        address = f"{bad.host}:{bad.port}"
+        wrong = {"bad": f"redis://:hunter@2@{address}", "bad_in_query": f"redis://{address}?password=hunter"}
+        monkeypatch.setenv("SENTINEL_URLS", urls.format(good=good.url, **wrong))
+        with Program(SCRIPT.code, prelude="") as script:
+            errors = script.finish()[2]
+    assert re.fullmatch(rf"Nothing has changed: sentinel {address}: .*password.*\n", errors)
+    assert "hunter" not in errors
 
 
 def test_pause_continues_if_request_for_failover_times_out(deployment):
@@ -278,7 +346,7 @@ def test_restart_during_pause_is_reported(deployment):
 
 def test_new_master_that_restarts_does_not_erase_the_only_copy(deployment):
     def restart(_):
-        wait_until(lambda: int(deployment.sentinel.ask("GET-MASTER-ADDR-BY-NAME", SERVICE)[1]) == deployment.new.port)
+        deployment.wait_for_promotion()
         deployment.new.restart()
 
     code, output = deployment.run(restart, when="after")
@@ -372,3 +440,15 @@ def test_rotation_finds_missed_process_in_time_to_save_its_lease(spawn):
         assert [(each["reason"], each["username"]) for each in server.admin.acl_log()] == [("auth", "leaser")]
         enter("ACL SETUSER leaser >OLD")
         assert not lease.lost.wait(4)
+
+
+def test_rotated_default_password_survives_configuration_rewrite(kind):
+    with contextlib.ExitStack() as stack:
+        server = ConfiguredServer(kind, password="OLD")
+        stack.callback(server.stop)
+        (last_step,) = re.findall(r"`(CONFIG SET requirepass[^`]*)`", PAGE)
+        for command in "ACL SETUSER default >NEW", "ACL SETUSER default <OLD", last_step, "CONFIG REWRITE":
+            server.admin.execute_command(command)
+        assert re.findall(r"^requirepass (.*)", (server.directory / "server.conf").read_text(), re.MULTILINE) == [
+            '"NEW"'
+        ]
