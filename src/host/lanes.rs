@@ -54,7 +54,7 @@ impl ProcessPool {
     /// Returns whether any call of this pool is waiting in the queue of this lock.
     #[must_use]
     pub fn has_waiters(&self, lock_state: &LockState) -> bool {
-        self.contention.waiters(&lock_state.resources) > 0
+        self.contention.waiters(lock_state.queued_resources()) > 0
     }
 
     /// Runs an `operation` that releases a lock.
