@@ -106,6 +106,18 @@ fn smaller_semaphore_is_served_without_queue() {
     }
 }
 
+/// The second process can only get the permit that the first leaves to the polls, and must not poll for it in each call.
+#[test]
+fn second_busy_process_hands_over_its_only_permit_without_queue() {
+    let mut network = server_without_queue();
+    start_loops(&mut network, &semaphore(4), 8, Duration::from_millis(20));
+    network.run_until(SECOND / 2);
+    let blocks = start_loops(&mut network, &semaphore(4), 8, Duration::from_millis(20));
+    network.run_until(10 * SECOND);
+    let blocks = blocks.load(Ordering::Relaxed);
+    assert!(blocks > 150, "{blocks} blocks of at most 410");
+}
+
 /// Without `MGET`, each poll reads a single permit, so every permit that is left to the polls stands idle for long.
 #[test]
 fn only_one_permit_is_left_idle_without_queue_and_mget() {
