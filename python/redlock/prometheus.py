@@ -53,7 +53,7 @@ def instrument(
     - ``redlock_waiting``: calls currently waiting for a lock, as in :class:`~redlock.Stats`.
     - ``redlock_failing``: servers that cannot grant locks. A worker that has ended can leave this above zero.
     - ``redlock_last_failure_timestamp_seconds``: the Unix time at which ``redlock_failing`` was last seen above zero,
-      or 0 if it never was. Use this one for alerts.
+      or 0 if it never was. Use this one for alerts. A job that ends before a hung server has timed out doesn't see it.
     - ``redlock_calls_total``: acquisition calls, by ``outcome``: ``acquired``, ``contended`` or ``unavailable``.
     - ``redlock_lost_total``: lost leases.
     - ``redlock_wait_seconds``: a histogram of the time that acquisition calls took, by ``group`` and ``outcome``. That
@@ -66,8 +66,8 @@ def instrument(
     In multiprocess mode, a thread writes each call's counts, and refreshes the gauges once a second, or less often with
     over 10,000 leases. Because a worker may exit through ``os._exit``, the main thread's first 100 releases or failed
     calls wait for that write, for at most 0.2 seconds each. Later calls, other threads and event loops only wake the
-    thread, so ``os._exit`` right after one of those can lose its counts, as a kill can. A worker of
-    ``multiprocessing`` also writes its metrics when its function returns.
+    thread, so ``os._exit`` right after one of those can lose its counts, as a kill can. A ``multiprocessing``
+    worker also writes its metrics when it exits, unless it is terminated, as on exit from ``with Pool()``.
 
     Args:
         manager: The manager to instrument. Instrumentation does not keep the manager alive.
@@ -76,8 +76,8 @@ def instrument(
         group: A function that maps a lock's name to the ``group`` label, which is otherwise empty. It receives the name
             as text, without the manager's prefix; of several names, the first. It should return one of a few strings,
             or ``None`` for no group. Any other result, or an exception, is logged once and counts as ``None``. It must
-            not be slow, acquire a lock of any kind, or return many different values, because it runs in each call and
-            each refresh of the gauges, in any thread, and each value adds series.
+            not return many values, because each adds series. It must not be slow or acquire any kind of lock, because
+            it runs in each call and each refresh of the gauges, in any thread.
 
     Raises:
         TypeError: ``manager`` is not a manager, ``group`` is not callable, or ``registry`` is not a registry.
@@ -102,10 +102,12 @@ def _check_registry(registry: object) -> None:
 
 def _register(exporter: "_PrometheusExporter", registry: CollectorRegistry) -> None:
     """Register ``exporter`` unless it is registered now. A test fixture may have undone an earlier registration."""
+    if exporter in registry._collector_to_names:  # avoids the registry's lock, which a fork may have left locked
+        return
     try:
         registry.register(exporter)
     except ValueError as error:
-        if exporter not in registry._collector_to_names:
+        if exporter not in registry._collector_to_names:  # otherwise another thread was faster
             raise ValueError(f"{error}; remove the collector that has them, or pass another registry") from error
 
 
@@ -154,7 +156,7 @@ class _PrometheusExporter(Exporter):
     def after_call(self, call: Call) -> None:
         if _is_multiprocess():
             if call.failed:  # a short job must report a failing server too
-                _publisher().queue(self._expect_raised_gauge)
+                _publisher().queue(self._hasten_gauges)
             is_holding = call.outcome in {"acquired", "extended"}  # a wait would use up the lock's validity
             _publisher().flush(may_wait=not is_holding)
 
@@ -194,11 +196,12 @@ class _PrometheusExporter(Exporter):
         gauges[self._failing] = self.count_failing()
         self._has_raised_gauge = any(gauges.values())
         if gauges[self._failing]:
-            self._failed_at.set_to_current_time()  # unlike the other gauges, this stays true after the process ends
+            self._failed_at.set_to_current_time()  # unlike the other gauges, this is still true if it is left behind
         for gauge, value in gauges.items():
             gauge.set(0 if is_exiting else value)
 
-    def _expect_raised_gauge(self) -> None:
+    def _hasten_gauges(self) -> None:
+        """Make the next refresh skip the idle interval. Queued, because a refresh in progress would undo this."""
         self._has_raised_gauge = True
 
     def _observe(self, duration: Wait | Hold) -> None:

@@ -101,6 +101,15 @@ def test_unregistered_metrics_are_registered_again(registry):
         prometheus.instrument(dlm, registry)
 
 
+def test_second_call_does_not_wait_for_registry(registry):
+    """A forked child can inherit the registry's lock from another thread."""
+    first, second = Redlock(MemoryServers()), Redlock(MemoryServers())
+    prometheus.instrument(first, registry)
+    with ThreadPoolExecutor() as threads, registry._lock:
+        threads.submit(prometheus.instrument, second, registry).result(HANG_TIMEOUT)
+    assert second.hooks
+
+
 def test_hooks_of_collected_registries_are_dropped(registry):
     dlm = Redlock(MemoryServers())
     dlm.hooks = [own := lambda _: None]

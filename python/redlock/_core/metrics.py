@@ -182,7 +182,8 @@ class _Timer:
             warn_once("a lock's metrics have no group, because the group function raised %s", type(error).__name__)
             return ""
         if isinstance(group, str):
-            return str.encode(group, errors="backslashreplace").decode()  # of an enum member, this is the value
+            # Escapes lone surrogates, and gives an enum member's value rather than its name.
+            return str.encode(group, errors="backslashreplace").decode()
         if group is not None:
             kind = type(group).__name__
             warn_once("a lock's metrics have no group, because the group function returned %s, not str", kind)

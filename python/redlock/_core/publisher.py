@@ -46,7 +46,7 @@ class Publisher:
         util = sys.modules.get("multiprocessing.util")
         if util and hasattr(util, "Finalize"):  # another thread may still be importing it
             self._add_finalizer()
-            util.register_after_fork(self, Publisher._add_finalizer)  # a worker discards any from its own imports
+            util.register_after_fork(self, Publisher._add_finalizer)  # a new worker clears its finalizers
 
     def _add_finalizer(self) -> None:
         """Publish when a ``multiprocessing`` worker returns, which may skip ``atexit``. Its threads can run on."""
