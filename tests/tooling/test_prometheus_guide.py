@@ -156,7 +156,7 @@ def test_runbook_finds_killed_worker_and_uncovers_younger_hold(server, tmp_path,
 
     def run(start, pid=None):
         (command,) = set(re.findall(rf"(?<=\$ ){start}.*|(?<=`){start}[^`]*", RUNBOOK))
-        command = command.replace("DIR", str(tmp_path)).replace("PID", str(pid))
+        command = command.replace("=DIR", f"={tmp_path}").replace(" DIR", f" {tmp_path}").replace("PID", str(pid))
         return subprocess.check_output(command, shell=True, cwd=ROOT / "examples", text=True)
 
     def ages():
@@ -173,7 +173,7 @@ def test_runbook_finds_killed_worker_and_uncovers_younger_hold(server, tmp_path,
         before = ages()
         wait_until(lambda: ages()[hung.pid] != before[hung.pid], LONG)
         assert ages()[killed.pid] == before[killed.pid]
-        run("python -c", killed.pid)
+        run("PROMETHEUS_MULTIPROC_DIR=", killed.pid)
         assert (list(ages()), sample("held")) == ([hung.pid], 1)
 
 

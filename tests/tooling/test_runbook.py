@@ -264,22 +264,37 @@ def test_printed_commands_finish_failover_to_frozen_replica(deployment):
     deployment.assert_failed_over()
 
 
-def test_second_copy_has_writes_that_followed_first_pause(deployment):
+def freeze_promoted_replica(deployment):
+    """Run the script with a short pause, and return the commands that it prints."""
+
     def freeze(_):
         deployment.wait_for_promotion()
         deployment.new.freeze()
 
-    code, output = deployment.run(freeze, deadline=3, when="after", pause=8)
+    code, output = deployment.run(freeze, deadline=3, when="after", pause=7)
     assert (code, "UNFINISHED" in output) == (1, True), output
     assert deployment.commands(output) == deployment.commands(PAGE)
-    early_copy, pause, second_copy, *demotion = deployment.commands(output)
+    return deployment.commands(output)
+
+
+def test_early_copy_has_all_writes_if_operator_is_late(deployment):
+    pause, early_copy, *_ = freeze_promoted_replica(deployment)
+    before = deployment.acknowledged
+    wait_until(lambda: deployment.acknowledged > before + 20)
+    deployment.execute(pause, early_copy)
+    deployment.new.restart()  # from now on, Sentinel may erase the old master
+    assert deployment.writes_in("old-master.rdb") >= deployment.acknowledged
+
+
+def test_final_copy_has_writes_that_followed_early_copy(deployment):
+    _, early_copy, *others = freeze_promoted_replica(deployment)  # as if that pause had ended too
     deployment.execute(early_copy)
     in_early_copy = deployment.writes_in("old-master.rdb")
     wait_until(lambda: deployment.acknowledged > in_early_copy + 20)
 
-    deployment.execute(pause, second_copy)
+    deployment.execute(*others[:2])
     deployment.new.restart()
-    deployment.execute(*demotion)
+    deployment.execute(*others[2:])
     wait_until(lambda: deployment.old.info("master_link_status") == "up", GOSSIP)
     assert deployment.writes_in("old-master-final.rdb") >= deployment.acknowledged
     assert deployment.writes_in("old-master.rdb") == in_early_copy
