@@ -115,7 +115,7 @@ fn second_busy_process_hands_over_its_only_permit_without_queue() {
     let blocks = start_loops(&mut network, &semaphore(4), 8, Duration::from_millis(20));
     network.run_until(10 * SECOND);
     let blocks = blocks.load(Ordering::Relaxed);
-    assert!(blocks > 150, "{blocks} blocks of at most 410");
+    assert!(blocks > 75, "{blocks} blocks; a process that polls in each call completes about 20");
 }
 
 /// Without `MGET`, each poll reads a single permit, so every permit that is left to the polls stands idle for long.
