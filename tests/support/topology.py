@@ -168,14 +168,14 @@ class SentinelGroup:
             if state["port"] != promoted.port and "failover_in_progress" not in state["flags"]:
                 with contextlib.suppress(redis.ResponseError):  # it may not have seen a good replica yet
                     leader.ask("FAILOVER", SERVICE)
-            return all(self.named_by(each) is promoted for each in self.sentinels) and _is_master(promoted)
+            return all(self.named_by(each) is promoted for each in self.sentinels) and is_master(promoted)
 
         wait_until(has_switched, TILT + 2 * GOSSIP, f"the failover to {promoted}")
 
     def wait_for_master(self, server: Server) -> None:
         """Wait until all sentinels name ``server``, and it accepts writes."""
         wait_until(lambda: all(self.named_by(each) is server for each in self.sentinels), GOSSIP, f"{server} is named")
-        wait_until(lambda: _is_master(server), GOSSIP, f"{server} is promoted")
+        wait_until(lambda: is_master(server), GOSSIP, f"{server} is promoted")
 
     def stop(self) -> None:
         """Stop all servers."""
@@ -393,7 +393,8 @@ def _text(reply: bytes | str) -> str:
     return reply.decode() if isinstance(reply, bytes) else reply
 
 
-def _is_master(server: Server) -> bool:
+def is_master(server: Server) -> bool:
+    """Return whether a server is a master, even while a sentinel promotes it."""
     try:
         return bool(server.info("role") == "master")
     except redis.ConnectionError:  # sentinels close all connections to a server when they change its role

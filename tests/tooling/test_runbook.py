@@ -24,7 +24,7 @@ from support.pages import blocks
 from support.programs import Program
 from support.servers import Server, wait_until
 from support.tools import require_program
-from support.topology import GOSSIP, SERVICE, Sentinel, SentinelGroup, replicate
+from support.topology import GOSSIP, SERVICE, Sentinel, SentinelGroup, is_master, replicate
 
 pytestmark = [pytest.mark.check, pytest.mark.timing]  # the script has timeouts of its own
 
@@ -382,7 +382,7 @@ def test_pause_ends_if_sentinel_crashes_before_promotion(deployment, fault):
 
 def test_pause_continues_if_sentinel_crashes_after_promotion(deployment):
     def crash(_):
-        wait_until(lambda: deployment.new.client().role()[0] == b"master")
+        wait_until(lambda: is_master(deployment.new))
         deployment.sentinel.kill()
 
     code, output = deployment.run(crash, deadline=6, when="after")
