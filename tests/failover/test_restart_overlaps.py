@@ -317,6 +317,21 @@ def test_server_that_rejects_writes_after_restart(spawn, neighbor):
 
 
 @pytest.mark.timing
+def test_flushes_of_another_database_do_not_postpone_restoration(spawn, make_proxy):
+    """The first flush meets more latency than the later ones, so a read after those would come before each retry."""
+    server = spawn("--min-replicas-to-write", "1")
+    server.admin.config_set("min-replicas-to-write", 0)
+    network = make_proxy(server)
+    with flushing(server, 1), contest(network):
+        server.restart()
+        time.sleep(GRACE_PERIOD + 1.5)
+        network.delay = 0.04
+        server.admin.config_set("min-replicas-to-write", 0)
+        time.sleep(0.5)
+        network.delay = 0
+
+
+@pytest.mark.timing
 @WITHOUT_LATENCY
 def test_many_leases_are_restored_within_grace_period(spawn, make_proxy):
     server = spawn()
