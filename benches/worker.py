@@ -61,8 +61,9 @@ def prometheus_multiprocess(urls: list[str], name: str, timeout: float) -> Block
     with tempfile.TemporaryDirectory() as directory:
         os.environ["PROMETHEUS_MULTIPROC_DIR"] = directory
         block = prometheus(urls, name, timeout)
-        with block():  # opens the files, which then outlive their directory
-            return block
+        with block():
+            import_module("prometheus_client").generate_latest()  # opens all files, which then outlive their directory
+    return block
 
 
 def otel(urls: list[str], name: str, timeout: float) -> Block:
