@@ -351,6 +351,7 @@ def test_printed_commands_finish_denied_demotion(deployment):
 
 def test_restart_during_pause_is_reported(deployment):
     def restart(_):
+        deployment.new.admin.config_set("masterauth", "wrong")  # after a resync, the result would be UNFINISHED
         deployment.old.admin.save()
         deployment.old.restart()
 
