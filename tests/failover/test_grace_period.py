@@ -166,6 +166,8 @@ def test_unsteady_server_causes_no_storm(spawn, make_proxy, caplog, fault, has_i
         proxy.accept()
         time.sleep(0.01)
     reconnections = 1 + (time.monotonic() - start) / 0.4
+    if caplog.messages:  # an outage counted as a restart, so the leases sent a check, and resent it once
+        reconnections += 2
     assert len(proxy.links) <= 1 + 5 * reconnections  # a handshake that is cut short is retried with fewer commands
     assert len(caplog.messages) <= 2
     for lease in leases:
