@@ -22,6 +22,7 @@ from support.locks import HANG_TIMEOUT, manager, take
 from support.overlaps import OverlapError, skip_overlap_after_stall
 from support.pages import blocks
 from support.programs import Program
+from support.restarts import cut_off
 from support.servers import Server, wait_until
 from support.tools import require_program
 from support.topology import GOSSIP, SERVICE, Sentinel, SentinelGroup, is_master, replicate
@@ -351,7 +352,7 @@ def test_printed_commands_finish_denied_demotion(deployment):
 
 def test_restart_during_pause_is_reported(deployment):
     def restart(_):
-        deployment.new.admin.config_set("masterauth", "wrong")  # after a resync, the result would be UNFINISHED
+        cut_off(deployment.new)  # after a resync, the result would be UNFINISHED
         deployment.old.admin.save()
         deployment.old.restart()
 
