@@ -203,6 +203,14 @@ def test_eviction_policy_with_maxmemory_is_error(masters, doctor):
     assert doctor(*urls_of(servers)) == (2, [("eviction", "error", name(servers[0]))])
 
 
+@pytest.mark.parametrize("others", [{}, {"used_memory": 1000}])
+def test_eviction_policy_is_judged_without_maxmemory(others):
+    (finding,) = run_check("eviction", Facts("a", info={"maxmemory_policy": "volatile-lru", **others}))
+    assert (finding.level, finding.message) == ("error", "evicts keys when memory is full: volatile-lru")
+    assert judged("eviction", Facts("a", info={"maxmemory_policy": "noeviction", **others})) == []
+    assert judged("eviction", Facts("a", info={"maxmemory": 1000, **others})) == [("unknown", "a")]
+
+
 def test_nearly_full_memory_warns(masters, doctor):
     servers = masters(3)
     servers[0].admin.config_set("maxmemory", str(int(servers[0].info("used_memory") * 1.05)))

@@ -88,9 +88,7 @@ CHECKS = {
     "failover": Check(
         "locks cannot be lost in a failover to a replica", durability.check_failover, fields=("connected_slaves",)
     ),
-    "eviction": Check(
-        "locks cannot be evicted", durability.check_eviction, fields=("maxmemory", "maxmemory_policy", "used_memory")
-    ),
+    "eviction": Check("locks cannot be evicted", durability.check_eviction, fields=("maxmemory_policy",)),
     "flush": Check("found no flush, or only locks in a sample of the keys", durability.check_flush),
     "persistence": Check("locks survive a restart", durability.check_persistence, fields=("aof_enabled",)),
     "clock": Check("{each}'s clock agrees with the local clock", timing.check_clock),

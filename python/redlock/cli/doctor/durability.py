@@ -81,7 +81,7 @@ def _guard_remedy(server: Facts) -> str:
 
 def check_eviction(deployment: Deployment) -> Iterator[Finding]:
     for server in deployment.reachable:
-        limit = int(server.info["maxmemory"])
+        limit = int(server.info.get("maxmemory", 0))  # some services hide their limit
         if server.may_evict:
             yield Finding(
                 "eviction",
@@ -93,7 +93,7 @@ def check_eviction(deployment: Deployment) -> Iterator[Finding]:
                 f"otherwise, run CONFIG SET maxmemory-policy noeviction {ON_EVERY_NODE}, and update the configuration "
                 "file, or use your provider's settings; all writes and new locks then fail whenever memory is full",
             )
-        elif limit and int(server.info["used_memory"]) > limit * 0.9:
+        elif limit and int(server.info.get("used_memory", 0)) > limit * 0.9:
             yield Finding(
                 "eviction",
                 "warning",
