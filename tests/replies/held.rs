@@ -1,5 +1,7 @@
 //! A held lock is never released or given up while its quorum moves from some masters to others.
 
+use std::ops::Range;
+
 use redlock::clock::Instant;
 use redlock::engine::renew::run_renewals;
 use redlock::engine::shared_lease::SharedLease;
@@ -45,10 +47,10 @@ impl Dialog {
         result
     }
 
-    /// Closes the connection to every master. Later handshakes show another run ID.
-    fn restart_masters(&mut self) {
+    /// Closes the connections to `masters`. Later handshakes show another run ID.
+    fn restart_masters(&mut self, masters: Range<usize>) {
         self.harness.run_id += 1;
-        for master in 0..self.harness.masters {
+        for master in masters {
             self.harness.world.open(master, Connection::end);
         }
         self.harness.turn();
@@ -238,7 +240,7 @@ fn check_keeps_lock_that_was_restored_after_reply() {
     (0..3).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
     let lease = dialog.lease();
     lease.start_renewal(dialog.harness.world.now(), None);
-    dialog.restart_masters();
+    dialog.restart_masters(0..3);
     let _first_check = dialog.check(&lease);
     (0..3).for_each(|master| dialog.expect(master, &[("GET r", "nil")]));
     assert!(lease.with(|state| state.is_restoring()));
@@ -249,6 +251,28 @@ fn check_keeps_lock_that_was_restored_after_reply() {
     dialog.expect(0, &[("GET r", "nil"), ("SET r", "OK")]);
     dialog.expect(1, &[("GET r", "nil")]);
     assert!(lease.with(|state| state.is_restoring()));
+}
+
+#[test]
+fn loss_is_due_to_restarts_although_reply_predates_backfill() {
+    let mut dialog = Dialog::new(3);
+    (0..3).for_each(|master| dialog.expect(master, &[("SET r", "OK")]));
+    let lease = dialog.lease();
+    lease.start_renewal(dialog.harness.world.now(), None);
+    dialog.restart_masters(0..1);
+    let _first_extension = dialog.extend(&lease);
+    dialog.expect(0, &[("EVAL", "nil")]);
+
+    // The extension backfills master 0 after its reply to the check. The other two restart before they reply.
+    let _check = dialog.check(&lease);
+    (1..3).for_each(|master| dialog.expect(master, &[("EVAL", "VALUE")]));
+    dialog.expect(0, &[("GET r", "nil"), ("SET r", "OK")]);
+    dialog.restart_masters(1..3);
+    (1..3).for_each(|master| dialog.expect(master, &[("GET r", "nil")]));
+    assert!(lease.with(|state| state.is_restoring()));
+
+    let _second_extension = dialog.extend(&lease);
+    dialog.expect(1, &[("SET r", "OK")]);
 }
 
 // ---- Masters that missed the acquisition ----
