@@ -27,6 +27,7 @@ from support.restarts import (
     flushing,
     grace_periods,
     lock_once,
+    restart_until_restored,
     stranger,
 )
 from support.scripted import OK, Action
@@ -83,6 +84,20 @@ def test_holder_is_told_and_nothing_is_restored(interface, server, caplog, words
         lease.release()
     lock_once(dlm, "other")
     assert (server.keys(), grace_periods(caplog)) == (set(), 0)
+
+
+def test_flushed_key_stays_away_after_second_restart(server):
+    lease = take(Redlock([server.url]), ttl=LONG_TTL)
+    restart_until_restored(server, lease)
+    wait_for_listeners(server)
+    time.sleep(IDLE_SPELL)
+    flush([server])
+    wait_until(lambda: not lease._state.is_restoring, what="a check of the lease")
+    server.restart()
+    time.sleep(WATCH_TIME)
+    assert not server.keys()
+    with pytest.raises(LockLost):
+        lease.release()
 
 
 @pytest.mark.slow
