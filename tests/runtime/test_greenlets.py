@@ -153,6 +153,24 @@ join(*[spawn(request, held) for held in locks])
     program(source, map(with_long_timeout, masters(1)))
 
 
+def test_burst_of_permit_releases_leaves_descriptors_for_requests(program, masters):
+    source = """
+import redis, resource
+resource.setrlimit(resource.RLIMIT_NOFILE, (800, 800))
+semaphore = dlm.semaphore("r", 500, ttl=60, timeout=None)
+def request(lease):
+    with open(os.devnull):
+        lease.release()
+leases = [semaphore.acquire() for _ in range(500)]
+waiters = [spawn(lambda: semaphore.acquire().release()) for _ in range(10)]
+while dlm.stats().waiting < 10:
+    sleep(0.01)
+redis.Redis.from_url(urls[0]).client_pause(300)  # so that the calls overlap
+join(*[spawn(request, lease) for lease in leases], *waiters)
+"""
+    program(source, map(with_long_timeout, masters(1)))
+
+
 def test_handled_signals_do_not_interrupt_lock(program, masters):
     servers = masters(1)
     occupy(servers, ttl=300_000)
