@@ -7,6 +7,7 @@ import gc
 import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import pytest
 from prometheus_client import CollectorRegistry, Counter, generate_latest
@@ -99,6 +100,45 @@ def test_unregistered_metrics_are_registered_again(registry):
     Counter("redlock_lost", "Lost locks.", registry=registry)
     with pytest.raises(ValueError, match="redlock_lost"):
         prometheus.instrument(dlm, registry)
+
+
+@pytest.mark.parametrize("create_mock", [mock.Mock, mock.MagicMock, mock.create_autospec])
+@pytest.mark.parametrize("spec", [CollectorRegistry, CollectorRegistry()], ids=["class", "instance"])
+def test_registry_may_be_mock(create_mock, spec):
+    registry = create_mock(spec)
+    for _ in range(2):
+        prometheus.instrument(dlm := Redlock(MemoryServers()), registry)
+        take(dlm).release()
+    assert registry.register.called
+
+
+class WrappingRegistry(CollectorRegistry):
+    def register(self, collector):
+        super().register(mock.Mock(wraps=collector))
+
+
+def test_registry_may_wrap_its_collectors():
+    registry, managers = WrappingRegistry(), [Redlock(MemoryServers()) for _ in range(2)]
+    for dlm in managers:
+        prometheus.instrument(dlm, registry)
+        take(dlm).release()
+    assert scrape(registry)["calls_total", "acquired"] == 2
+
+
+def test_conflict_in_wrapping_registry_raises():
+    registry = WrappingRegistry()
+    Counter("redlock_lost", "Lost locks.", registry=registry)
+    for _ in range(2):
+        with pytest.raises(ValueError, match=r"redlock_lost.* another registry"):
+            prometheus.instrument(Redlock(MemoryServers()), registry)
+
+
+def test_metrics_are_registered_after_mocked_registration(registry):
+    dlm = Redlock(MemoryServers())
+    with mock.patch.object(registry, "register"):
+        prometheus.instrument(dlm, registry)
+    prometheus.instrument(dlm, registry)
+    assert scrape(registry)["lost_total",] == 0
 
 
 def test_second_call_does_not_wait_for_registry(registry):
