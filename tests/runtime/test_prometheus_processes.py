@@ -12,19 +12,20 @@ import pytest
 
 from support.locks import HANG_TIMEOUT
 from support.metrics import read_sample
-from support.programs import PRELUDE, Program, run
+from support.namespaces import run_as_pid_1
+from support.programs import PRELUDE, Program, run, source_of
 from support.servers import wait_until
 
 pytestmark = [pytest.mark.linux("fork"), pytest.mark.newest_python]
 
-SETUP = """
-import warnings
+SETUP = f"""
+{source_of("forks")}
 from prometheus_client import Counter
 from redlock import LockLost, prometheus
 from redlock._core import publisher
 
-publisher._CALL_TIMEOUT = publisher._PAUSE_TIMEOUT = 30  # for a busy machine
-warnings.simplefilter("ignore", DeprecationWarning)  # about threads at a fork
+default_timeouts = {{name: value for name, value in vars(publisher).items() if name.endswith("_TIMEOUT")}}
+vars(publisher).update(dict.fromkeys(default_timeouts, 30))  # for a busy machine
 dlm = Redlock.from_url(sys.argv[1])
 prometheus.instrument(dlm)
 rows = Counter("rows", "The application's own metric.")
@@ -33,12 +34,6 @@ def work(count=1):
     for _ in range(count):
         with dlm.mutex("r"):
             pass
-
-def in_child(function):
-    if not (pid := os.fork()):
-        function()
-        os._exit(0)
-    assert os.waitpid(pid, 0)[1] == 0
 """
 GEVENT = "from gevent import monkey; monkey.patch_all()\n"
 
@@ -92,16 +87,19 @@ JOBS = """
 import asyncio, multiprocessing
 from redlock import AsyncRedlock
 
+has_returned = threading.Event()
+
 async def block():
     prometheus.instrument(adlm := AsyncRedlock.from_url(sys.argv[1]))
     async with adlm.mutex("r"):
         while not prometheus._EXPORTERS[prometheus.REGISTRY]._has_raised_gauge:
             await asyncio.sleep(0.01)
-        disable_thread()
+        delay_thread()
 
-def disable_thread():
+def delay_thread():
     def refresh(refresh=prometheus._publisher()._refresh):
-        if threading.current_thread() is threading.main_thread():
+        if has_returned.is_set():
+            time.sleep(0.05)
             refresh()
 
     prometheus._publisher()._refresh = refresh
@@ -110,8 +108,9 @@ def job(kind):
     if kind == "asyncio":
         asyncio.run(block())
     else:
-        disable_thread()
+        delay_thread()
         dlm.lock("plain", 1000) if kind == "lock" else work(101)
+    has_returned.set()
 
 if sys.argv[3] == "on import":
     work()
@@ -130,12 +129,62 @@ if __name__ == "__main__":
     "method", ["fork", *(pytest.param(each, marks=pytest.mark.slow) for each in ("forkserver", "spawn"))]
 )
 def test_multiprocessing_worker_is_counted_when_it_returns(sample, url, tmp_path, method, first_call):
-    """The workers' threads write no counter or gauge, as if each worker had returned too soon for that."""
+    """The workers' threads write no counter or gauge until some time after the job has returned."""
     (script := tmp_path / "jobs.py").write_text(PRELUDE + source(JOBS))
     imports = subprocess.check_output([sys.executable, script, url, method, first_call]).count(b"\n")
     assert sample("calls_total", outcome="acquired") == imports + 103
     assert sample("hold_seconds_count", group="") == imports + 102
     assert (sample("held"), sample("oldest_hold_seconds", group="")) == (0, 0)
+
+
+@pytest.mark.usefixtures("sample")
+@pytest.mark.parametrize("job", ["dlm.lock('r', 1000)", "work()"])
+def test_worker_that_inherits_locked_metrics_exits(url, job):
+    code = f"""
+    import multiprocessing
+
+    class Stalling(float):
+        def __radd__(self, _):  # runs under the lock that all metrics share
+            is_locked.set()
+            is_forked.wait()
+            return 1
+
+    is_locked, is_forked = threading.Event(), threading.Event()
+    publisher._CALL_TIMEOUT = publisher._EXIT_TIMEOUT = 0.1
+    threading.Thread(target=rows.inc, args=[Stalling()]).start()
+    is_locked.wait()
+    worker = multiprocessing.get_context("fork").Process(target=lambda: {job})
+    worker.start()
+    is_forked.set()
+    worker.join({HANG_TIMEOUT})
+    say(worker.exitcode)
+    worker.kill()
+    """
+    assert run(source(code), url) == "0\n"
+
+
+@pytest.mark.timing
+def test_worker_with_computing_threads_is_counted(sample, url):
+    code = """
+    import multiprocessing
+
+    def compute():
+        while True:
+            pass
+
+    def job():
+        for _ in range(8):
+            threading.Thread(target=compute, daemon=True).start()
+        for number in range(10):
+            dlm.lock(number, 60_000)
+
+    vars(publisher).update(default_timeouts)
+    worker = multiprocessing.get_context("fork").Process(target=job)
+    worker.start()
+    worker.join()
+    """
+    run(source(code), url)
+    assert sample("calls_total", outcome="acquired") == 10
 
 
 def test_short_job_leaves_time_of_server_failure(sample, masters):
@@ -161,22 +210,15 @@ def test_empty_file_fails_no_scrape(sample, url, tmp_path):
     assert_blocks(sample, 1)
 
 
-def test_worker_with_process_id_of_dead_ancestor_is_counted(sample, url):
-    code = """
-    def worker():
-        os.getpid = lambda: ancestor
-        publisher._CALL_TIMEOUT = 3  # an inherited publisher has no thread
-        work()
-
-    ancestor = os.getpid()
-    prometheus._publisher().start()
-    while not prometheus._publisher()._running.locked():
-        time.sleep(0.01)
-    in_child(lambda: in_child(worker))
+@pytest.mark.parametrize("fork", ["in_sandbox", "in_nested_sandbox"], ids=["parent", "grandparent"])
+def test_worker_with_process_id_of_ancestor_is_counted(sample, url, fork):
+    code = f"""
+    work(3)
+    {fork}(lambda: work(2))
     os._exit(0)
     """
-    run(source(code), url)
-    assert_blocks(sample, 1)
+    run_as_pid_1(source(code), url)
+    assert_blocks(sample, 5)
 
 
 def test_process_that_exits_with_a_lease_leaves_no_hold(sample, url):

@@ -111,13 +111,15 @@ class Program:
         return self._process.returncode, out, err
 
 
-def run(source: str, *arguments: str, timeout: float = 60.0, prelude: str = PRELUDE) -> str:
+def run(
+    source: str, *arguments: str, timeout: float = 60.0, prelude: str = PRELUDE, wrapper: Sequence[str] = ()
+) -> str:
     """Run a program to completion. It must succeed and write nothing to standard error.
 
     Returns:
         Its standard output.
     """
-    with Program(source, *arguments, timeout=timeout, prelude=prelude) as program:
+    with Program(source, *arguments, timeout=timeout, prelude=prelude, wrapper=wrapper) as program:
         code, out, err = program.finish()
     assert (code, err) == (0, ""), f"exit code {code}\n{out}\n{err}"
     return out

@@ -36,7 +36,7 @@ class Terminal:
         with contextlib.suppress(OSError):  # stdin is not this session's controlling terminal
             if os.isatty(0):
                 in_background = os.tcgetpgrp(0) != os.getpgrp()
-                is_job_leader = os.getpgrp() == os.getpid()
+                is_job_leader = os.getpgrp() == os.getpid()  # noqa: TID251
                 self.can_lend = os.isatty(1) and is_job_leader
                 self.is_used_by_shell = in_background and not self.can_lend
         if self.can_lend:
