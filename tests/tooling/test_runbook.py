@@ -1,4 +1,4 @@
-"""Follow docs/runbook.md: run its failover script as pasted through each kind of failure, and its other commands."""
+"""Follow docs/runbook.md: run examples/failover.py through each kind of failure, and its other commands."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ import redis
 from redlock import Redlock
 from support.locks import HANG_TIMEOUT, manager, take
 from support.overlaps import OverlapError, skip_overlap_after_stall
-from support.pages import blocks
 from support.programs import Program
 from support.restarts import cut_off
 from support.servers import Server, wait_until
@@ -31,7 +30,7 @@ pytestmark = [pytest.mark.check, pytest.mark.timing]  # the script has timeouts 
 
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "runbook.md").read_text()
-(SCRIPT,) = blocks(ROOT / "docs" / "runbook.md")
+SCRIPT = (ROOT / "examples" / "failover.py").read_text()
 
 # Lets a test inject a fault when writes are paused, just before or after the script asks for the failover.
 BREAKPOINT = """
@@ -93,7 +92,7 @@ class Deployment:
 
     def run(self, fault=lambda _: None, deadline=8, when="before", pause=50):
         """Run the script, and call ``fault`` with its program at the breakpoint. Return its exit code and output."""
-        code = SCRIPT.code.replace("DEADLINE = 40", f"DEADLINE = {deadline}").replace("PAUSE = 50", f"PAUSE = {pause}")
+        code = SCRIPT.replace("DEADLINE = 40", f"DEADLINE = {deadline}").replace("PAUSE = 50", f"PAUSE = {pause}")
         with Program(code, prelude=f"WHEN = {when!r}{BREAKPOINT}") as program:
             if program.hear() and program.hear() == "breakpoint":
                 fault(program)
@@ -115,13 +114,14 @@ class Deployment:
         """Return the commands for the old master that the script has printed, or that the page lists."""
         text = text.replace("NEW_HOST NEW_PORT", self.new_address)
         text = text.replace("OLD_HOST", self.old.host).replace("OLD_PORT", str(self.old.port))
-        return re.findall(r"^ +(?:\$ )?(redis-cli .*)", text, re.MULTILINE)
+        return re.findall(r"^ +(?:\$ )?(redis-cli -h .*)", text, re.MULTILINE)
 
     def execute(self, *commands):
         require_program("redis-cli")
         options = {"env": {**os.environ, "REDISCLI_AUTH": "secret"}, "cwd": self.old.directory, "text": True}
         for command in commands:
-            assert re.fullmatch(r"OK|\d*", subprocess.check_output(shlex.split(command), **options).strip()), command
+            reply = subprocess.check_output(shlex.split(command), **options).strip()
+            assert re.fullmatch(r"(?s)master\n.*" if command.endswith("ROLE") else r"OK|\d*", reply), command
 
     def follow(self, output):
         """Run the commands that the script has printed."""
@@ -129,8 +129,19 @@ class Deployment:
         assert self.writes_in("old-master-final.rdb") >= self.acknowledged
 
     def writes_in(self, copy):
-        server = self._own(Server(self.old.kind, "--dir", str(self.old.directory), "--dbfilename", copy))
-        return int(server.get("writes"))
+        """Read a copy with the page's commands."""
+        serve, scan, get = (shlex.split(each) for each in re.findall(r"\$ (.* copy\.sock .*)", PAGE))
+        serve = [self.old.kind.binary(), *(word.replace("old-master-final.rdb", copy) for word in serve[1:])]
+
+        def read(words):
+            return subprocess.run(words, cwd=self.old.directory, capture_output=True, text=True, check=False).stdout
+
+        with subprocess.Popen(serve, cwd=self.old.directory, stdout=subprocess.DEVNULL) as server:
+            try:
+                wait_until(lambda: read(scan) == "writes\n")
+                return int(read([*get[:-1], "writes"]))
+            finally:
+                server.send_signal(signal.SIGINT)
 
     def wait_for_promotion(self):
         wait_until(lambda: int(self.sentinel.ask("GET-MASTER-ADDR-BY-NAME", SERVICE)[1]) == self.new.port)
@@ -178,7 +189,7 @@ def test_busy_lock_survives_failover_with_hung_sentinel_and_no_configuration_fil
 
         monkeypatch.setenv("SENTINEL_URLS", " ".join(each.url for each in group.sentinels))
         monkeypatch.setenv("REDIS_PASSWORD", "secret")
-        with Program(SCRIPT.code, prelude="") as script:
+        with Program(SCRIPT, prelude="") as script:
             assert script.hear().startswith("Pausing writes")
             group.sentinels[2].freeze()
             code, out, err = script.finish()
@@ -251,7 +262,7 @@ def test_rejected_failover_leaves_master_writable(kind, spawn, monkeypatch):
         sentinel = Sentinel(kind, master, None)
         stack.callback(sentinel.stop)
         monkeypatch.setenv("SENTINEL_URLS", sentinel.url)
-        with Program(SCRIPT.code, prelude="") as script:
+        with Program(SCRIPT, prelude="") as script:
             assert re.match(r"Nothing has changed.*NOGOODSLAVE", script.finish()[2])
     assert master.client(socket_timeout=1).set("key", "value")
 
@@ -266,7 +277,7 @@ def test_printed_commands_finish_failover_to_frozen_replica(deployment):
 
 
 def freeze_promoted_replica(deployment):
-    """Run the script with a short pause, and return the commands that it prints."""
+    """Run the script with a short pause, and return its output."""
 
     def freeze(_):
         deployment.wait_for_promotion()
@@ -275,27 +286,39 @@ def freeze_promoted_replica(deployment):
     code, output = deployment.run(freeze, deadline=3, when="after", pause=7)
     assert (code, "UNFINISHED" in output) == (1, True), output
     assert deployment.commands(output) == deployment.commands(PAGE)
-    return deployment.commands(output)
+    assert "REPLICAOF NEW_HOST NEW_PORT" in output  # the sentinels can move on from the frozen replica
+    return output
 
 
 def test_early_copy_has_all_writes_if_operator_is_late(deployment):
-    pause, early_copy, *_ = freeze_promoted_replica(deployment)
-    before = deployment.acknowledged
-    wait_until(lambda: deployment.acknowledged > before + 20)
-    deployment.execute(pause, early_copy)
+    started = time.time()
+    output = freeze_promoted_replica(deployment)
+    ends = (time.strftime("%T", time.gmtime(now + 300)) for now in range(int(started), int(time.time()) + 1))
+    assert any(f"paused until {end} UTC" in output for end in ends), output
+    with pytest.raises(redis.TimeoutError):  # this outlasts the first pause
+        deployment.old.client(socket_timeout=5).incr("writes")
+
+    role, early_copy, *_ = deployment.commands(output)
+    deployment.execute(role, early_copy)
     deployment.new.restart()  # from now on, Sentinel may erase the old master
-    assert deployment.writes_in("old-master.rdb") >= deployment.acknowledged
+    assert deployment.writes_in("old-master.rdb") == deployment.acknowledged
+
+
+def test_pause_that_could_not_be_extended_is_reported(deployment):
+    code, output = deployment.run(lambda _: deployment.old.kill(), deadline=1, when="after")
+    assert (code, "NOT EXTENDED" in output, "paused until" in output) == (1, True, False), output
 
 
 def test_final_copy_has_writes_that_followed_early_copy(deployment):
-    _, early_copy, *others = freeze_promoted_replica(deployment)  # as if that pause had ended too
+    _, early_copy, _, *others = deployment.commands(freeze_promoted_replica(deployment))
+    deployment.old.admin.client_unpause()  # as if the extended pause had ended too
     deployment.execute(early_copy)
     in_early_copy = deployment.writes_in("old-master.rdb")
     wait_until(lambda: deployment.acknowledged > in_early_copy + 20)
 
-    deployment.execute(*others[:2])
+    deployment.execute(*others[:3])
     deployment.new.restart()
-    deployment.execute(*others[2:])
+    deployment.execute(*others[3:])
     wait_until(lambda: deployment.old.info("master_link_status") == "up", GOSSIP)
     assert deployment.writes_in("old-master-final.rdb") >= deployment.acknowledged
     assert deployment.writes_in("old-master.rdb") == in_early_copy
@@ -328,7 +351,7 @@ def test_sentinel_with_wrong_password_is_named_without_it(kind, spawn, monkeypat
         address = f"{bad.host}:{bad.port}"
         wrong = {"bad": f"redis://:hunter@2@{address}", "bad_in_query": f"redis://{address}?password=hunter"}
         monkeypatch.setenv("SENTINEL_URLS", urls.format(good=good.url, **wrong))
-        with Program(SCRIPT.code, prelude="") as script:
+        with Program(SCRIPT, prelude="") as script:
             errors = script.finish()[2]
     assert re.fullmatch(rf"Nothing has changed: sentinel {address}: .*password.*\n", errors)
     assert "hunter" not in errors
@@ -344,7 +367,7 @@ def test_pause_continues_if_request_for_failover_times_out(deployment):
 def test_printed_commands_finish_denied_demotion(deployment):
     deployment.old.admin.execute_command("ACL SETUSER default -replicaof")
     code, output = deployment.run(deadline=3)
-    assert (code, f"REPLICAOF {deployment.new_address}" in output, "writes may be lost" in output) == (1, True, True)
+    assert (code, "UNFINISHED" in output, "writes may be lost" in output) == (1, True, True)
     deployment.old.admin.execute_command("ACL SETUSER default +replicaof")
     deployment.follow(output)
     deployment.assert_failed_over()
