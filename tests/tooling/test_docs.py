@@ -24,6 +24,7 @@ BLOCKS = {name: blocks(page) for name, page in PAGES.items()}
 
 # Other packages that the pages use. They are in the group `check`, so some test environments do not have them.
 NEEDS = {
+    "asyncio.md": ("httpx",),
     "celery.md": ("celery",),
     "fastapi.md": ("fastapi", "httpx"),
     "monitoring.md": ("prometheus_client", "opentelemetry"),

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import redis
@@ -11,9 +15,13 @@ import redis
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
 from support.locks import HANG_TIMEOUT, manager
+from support.pages import blocks
+from support.programs import Program
 from support.servers import wait_until
 
 pytestmark = pytest.mark.check
+
+DOCS = Path(__file__).parents[2] / "docs"
 
 
 @pytest.fixture
@@ -110,7 +118,78 @@ def test_extend_does_not_add_time(server, dlm):
         assert 5 < server.admin.ttl("r") <= 30
 
 
+# -- index.md and migrating.md -----------------------------------------------------------------------------------------
+
+
+def test_tutorial_finds_evicting_server(server, monkeypatch):
+    (command,) = (block.code for block in blocks(DOCS / "index.md") if "doctor" in block.code)
+    monkeypatch.setenv("REDIS_URL", server.url)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent), prepend=os.pathsep)
+    server.admin.config_set("maxmemory", "1gb")
+    server.admin.config_set("maxmemory-policy", "volatile-lru")
+    doctor = subprocess.run(command, shell=True, capture_output=True, text=True, check=False)
+    assert (doctor.returncode, "volatile-lru" in doctor.stdout, "noeviction" in doctor.stdout) == (2, True, True)
+
+
+def test_star_import_shadows_semaphore():
+    names = {}
+    exec("from threading import Semaphore\nfrom redlock import *", names)
+    assert names["Semaphore"].__module__.startswith("redlock")
+
+
 # -- primitives.md -----------------------------------------------------------------------------------------------------
+
+
+def test_larger_semaphore_is_the_limit_in_rolling_deploy(dlm):
+    smaller, larger = dlm.semaphore("r", 2, timeout=0), dlm.semaphore("r", 3, timeout=0)
+    with smaller, smaller:
+        assert not smaller.acquire(blocking=False)
+        with larger:
+            assert not larger.acquire(blocking=False)
+
+
+def crash_reader(server, ttl):
+    source = f"lease = Redlock([sys.argv[1]]).rwlock('r', ttl={ttl}).read.acquire(); say('reading'); hear()"
+    with Program(source, server.url) as reader:
+        assert reader.hear() == "reading"
+
+
+def test_crashed_reader_stops_reads_while_writer_waits(server, dlm):
+    async def can_read():
+        if lease := await catalog.read.acquire(blocking=False):
+            await lease.release()
+        return bool(lease)
+
+    async def main():
+        assert await can_read()
+        writer = asyncio.create_task(catalog.write.acquire())
+        await asyncio.to_thread(wait_until, lambda: dlm.status("r").waiting)
+        assert not await can_read()
+        writer.cancel()
+        await asyncio.wait([writer])
+
+        assert not await catalog.write.acquire(timeout=0.1)
+        async with catalog.read:
+            pass
+
+    crash_reader(server, ttl=600)
+    catalog = AsyncRedlock.from_url(server.url).rwlock("r", timeout=HANG_TIMEOUT)
+    asyncio.run(main())
+
+
+def test_ttl_of_crashed_reader_limits_the_stop(server, dlm):
+    with dlm.rwlock("r", ttl=600).read:
+        crash_reader(server, ttl=1)
+    with dlm.rwlock("r", ttl=600, timeout=HANG_TIMEOUT).write:
+        pass
+
+
+def test_fenced_writer_excludes_readers_of_second_object(dlm):
+    fenced = dlm.rwlock("r", fencing=True)
+    with pytest.raises(ValueError, match="only for writers"):
+        fenced.read.acquire()
+    with fenced.write, ThreadPoolExecutor() as threads:
+        assert not threads.submit(dlm.rwlock("r").read.acquire, blocking=False).result()
 
 
 @pytest.mark.parametrize("role", ["mutex", "permit", "reader"])
