@@ -258,6 +258,12 @@ def masters(_pools: dict[tuple[float, ...], ServerPool], round_trips: tuple[floa
 
 
 @pytest.fixture
+def server(masters: Masters) -> Server:
+    """One running server."""
+    return masters(1)[0]
+
+
+@pytest.fixture
 def servers(masters: Masters) -> list[Server]:
     """Three running servers."""
     return masters(3)

@@ -39,11 +39,6 @@ FLUSHED = "after a FLUSHDB or FLUSHALL"  # part of the message of a loss
 WATCH_TIME = 0.5  # seconds in which a holder would have turned tracking on, or restored a key
 
 
-@pytest.fixture
-def server(masters):
-    return masters(1)[0]
-
-
 def wait_for_listeners(server, count=1):
     wait_until(lambda: server.info("tracking_clients") >= count, what="client tracking")
 

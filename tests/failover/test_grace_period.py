@@ -14,11 +14,6 @@ from support.servers import wait_until
 from support.topology import replicate
 
 
-@pytest.fixture
-def server(spawn):
-    return spawn()
-
-
 def commands(server):
     """The number of calls of each command, except the test's own."""
     stats = server.admin.info("commandstats")

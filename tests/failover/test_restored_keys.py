@@ -22,6 +22,7 @@ SETTLE = 0.5  # seconds in which a holder would have restored a key
 
 @pytest.fixture
 def server(spawn):
+    """A server for this test only, because a later test would restart into its snapshot."""
     return spawn()
 
 

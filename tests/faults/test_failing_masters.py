@@ -1017,11 +1017,6 @@ def test_client_name_is_set_on_connections(masters):
 
 
 @pytest.fixture
-def server(masters):
-    return masters(1)[0]
-
-
-@pytest.fixture
 def front(server, make_tls_proxy):
     """Puts TLS in front of the test's only server."""
     return lambda *arguments, **options: make_tls_proxy(server, *arguments, **options)

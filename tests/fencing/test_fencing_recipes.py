@@ -90,9 +90,8 @@ def connect(postgres):
 
 
 @pytest.fixture
-def server(masters, monkeypatch):
+def server(server, monkeypatch):
     """The Redis server of the recipe's lock manager."""
-    (server,) = masters(1)
     monkeypatch.setitem(RECIPES, "dlm", manager([server]))
     return server
 

@@ -24,8 +24,7 @@ PLAIN_VALUE = "v" * 22
 
 
 @pytest.fixture
-def server(masters):
-    (server,) = masters(1)
+def server(server):
     server.admin.config_resetstat()
     return server
 

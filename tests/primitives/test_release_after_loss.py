@@ -19,11 +19,6 @@ LOCKS = {
 }
 
 
-@pytest.fixture
-def server(masters):
-    return masters(1)[0]
-
-
 @pytest.fixture(params=[Redlock, AsyncRedlock])
 def dlm(request, server):
     return request.param([f"{server.url}?socket_timeout=20"])

@@ -42,11 +42,6 @@ dlm, admin = Redlock(sys.argv[1:]), redis.Redis.from_url(sys.argv[1])
 with_reused_id = pytest.mark.parametrize("fork", ["in_sandbox", "in_nested_sandbox"], ids=["parent", "grandparent"])
 
 
-@pytest.fixture
-def server(masters):
-    return masters(1)[0]
-
-
 def output_of(source, server):
     return run_as_pid_1(SETUP + textwrap.dedent(source), with_long_timeout(server).url).split()
 

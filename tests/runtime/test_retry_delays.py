@@ -19,9 +19,8 @@ from support.servers import wait_until
 
 
 @pytest.fixture
-def server(masters):
+def server(server):
     """A server on which `r` is held."""
-    (server,) = masters(1)
     occupy([server], ttl=300_000)
     return server
 

@@ -24,8 +24,7 @@ LIMIT, ORDERS = 2, 5
 
 
 @pytest.fixture
-def server(masters, monkeypatch):
-    (server,) = masters(1)
+def server(server, monkeypatch):
     monkeypatch.setenv("REDIS_URL", server.url)
     return server
 

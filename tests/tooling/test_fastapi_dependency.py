@@ -22,11 +22,6 @@ def has_scope(request):
 
 
 @pytest.fixture
-def server(masters):
-    return masters(1)[0]
-
-
-@pytest.fixture
 def recipe(server, has_scope, monkeypatch):
     """Run the application and its dependency, and return their global variables."""
     require_modules("fastapi", "httpx")

@@ -25,11 +25,6 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 
 @pytest.fixture
-def server(masters):
-    return masters(1)[0]
-
-
-@pytest.fixture
 def dlm(server):
     return manager([server])
 

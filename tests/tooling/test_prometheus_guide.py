@@ -68,10 +68,9 @@ def application(environ, start_response):
 
 
 @pytest.fixture
-def server(masters, tmp_path, monkeypatch):
-    """Write the application, and start its server."""
+def server(server, tmp_path, monkeypatch):
+    """Write the application, and point it at the server."""
     require_modules("celery", "gevent", "gunicorn", "httpx", "rq")
-    (server,) = masters(1)
     monkeypatch.setenv("REDIS_URL", server.url)
     (tmp_path / "shop.py").write_text(EXAMPLE + SHOP)
     return server
