@@ -29,7 +29,7 @@ Once the pause has ended, acknowledged writes may be lost. Copy the old master, 
   {cli} --rdb old-master.rdb
 Then continue with "An unfinished failover" in docs/runbook.md. Whenever you need {seconds} more seconds:
   {cli} CLIENT PAUSE {seconds}000 WRITE
-Once the sentinels name a new master, use its address below. Stop unless ROLE prints "master" and the copy succeeds:
+Once the sentinels name a new master, use it in REPLICAOF. Stop unless ROLE prints "master" and the copy succeeds:
   {cli} CLIENT PAUSE 3600000 WRITE
   {cli} ROLE
   {cli} --rdb old-master-final.rdb
@@ -80,9 +80,17 @@ class Failover:
         self.was_paused = False
 
     def wait_for_replicas(self) -> int:
-        offset: int = self.old.info()["master_repl_offset"]
+        master = self.old.info()
+        offset: int = master["master_repl_offset"]
+
+        def has_caught_up(replica: Redis) -> bool:
+            info = replica.info()  # an offset means nothing in another replication history
+            return bool(
+                info["master_replid"] == master["master_replid"] and info.get("slave_repl_offset", -1) >= offset
+            )
+
         limit = time.monotonic() + 2
-        while any(each.info().get("slave_repl_offset", -1) < offset for each in self.replicas):
+        while not all(map(has_caught_up, self.replicas)):
             if time.monotonic() > limit:
                 raise RedisError("a replica has not caught up")
             time.sleep(0.01)

@@ -256,6 +256,15 @@ def test_failure_before_failover_changes_nothing(deployment, monkeypatch):
     deployment.assert_unchanged(deployment.run(), "must name one master")
 
 
+def test_replica_that_was_master_has_not_caught_up(deployment):
+    """An earlier attempt can promote a replica, whose offset then runs ahead."""
+    cut_off(deployment.new)
+    deployment.new.admin.replicaof("NO", "ONE")
+    deployment.new.admin.set("padding", "x" * 10**7)
+    deployment.new.admin.replicaof(deployment.old.host, deployment.old.port)
+    deployment.assert_unchanged(deployment.run(), "has not caught up")
+
+
 def test_rejected_failover_leaves_master_writable(kind, spawn, monkeypatch):
     master = spawn()
     with contextlib.ExitStack() as stack:
