@@ -36,7 +36,7 @@ def expect_renewal(lease):
     lease._state.advance(30)  # of 60 seconds
     wait_until(lambda: lease.remaining > 40)
 
-dlm, admin = Redlock(sys.argv[1:]), redis.Redis.from_url(sys.argv[1])
+dlm, admin = Redlock(sys.argv[1:2]), redis.Redis.from_url(sys.argv[1])
 """
 
 with_reused_id = pytest.mark.parametrize("fork", ["in_sandbox", "in_nested_sandbox"], ids=["parent", "grandparent"])
@@ -164,7 +164,8 @@ def test_child_hook_without_fork_leaves_lease_held(server, has_forked):
     assert not server.keys()
 
 
-def test_earlier_hook_may_acquire_and_fork(server):
+@pytest.mark.parametrize("forker", ["same thread", "other thread"])
+def test_earlier_hook_may_acquire_and_fork(server, forker):
     early_hook = """
 import asyncio, os, redis  # their own hooks must run first
 hooks = []
@@ -173,7 +174,11 @@ os.register_at_fork(after_in_child=lambda: hooks and hooks.pop()())
     source = """
     def hook():
         leases.append(hold_with_event_thread(dlm.mutex("r", ttl=60)))
-        in_child(lambda: None)
+        if sys.argv[2] == "same thread":
+            in_child(lambda: None)
+        else:
+            (thread := threading.Thread(target=in_child, args=[lambda: None])).start()
+            thread.join()
 
     def child():
         say(leases[0].owned())
@@ -184,5 +189,5 @@ os.register_at_fork(after_in_child=lambda: hooks and hooks.pop()())
     in_child(child)
     """
     prelude = early_hook + PRELUDE + SETUP
-    assert run(source, server.url, prelude=prelude) == "True\n"
+    assert run(source, server.url, forker, prelude=prelude) == "True\n"
     assert not server.keys()
