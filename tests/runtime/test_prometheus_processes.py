@@ -137,22 +137,27 @@ def test_multiprocessing_worker_is_counted_when_it_returns(sample, url, tmp_path
     assert (sample("held"), sample("oldest_hold_seconds", group="")) == (0, 0)
 
 
+LOCKED_METRICS = """
+class Stalling(float):
+    def __radd__(self, _):  # runs under the lock that all metrics share
+        is_locked.set()
+        is_forked.wait()
+        return 1
+
+is_locked, is_forked = threading.Event(), threading.Event()
+publisher._CALL_TIMEOUT = publisher._PAUSE_TIMEOUT = 0.1
+publisher._EXIT_TIMEOUT = 1
+threading.Thread(target=rows.inc, args=[Stalling()]).start()
+is_locked.wait()
+"""
+
+
 @pytest.mark.usefixtures("sample")
 @pytest.mark.parametrize("job", ["dlm.lock('r', 1000)", "work()"])
 def test_worker_that_inherits_locked_metrics_exits(url, job):
     code = f"""
     import multiprocessing
 
-    class Stalling(float):
-        def __radd__(self, _):  # runs under the lock that all metrics share
-            is_locked.set()
-            is_forked.wait()
-            return 1
-
-    is_locked, is_forked = threading.Event(), threading.Event()
-    publisher._CALL_TIMEOUT = publisher._EXIT_TIMEOUT = 0.1
-    threading.Thread(target=rows.inc, args=[Stalling()]).start()
-    is_locked.wait()
     worker = multiprocessing.get_context("fork").Process(target=lambda: {job})
     worker.start()
     is_forked.set()
@@ -160,7 +165,48 @@ def test_worker_that_inherits_locked_metrics_exits(url, job):
     say(worker.exitcode)
     worker.kill()
     """
-    assert run(source(code), url) == "0\n"
+    assert run(source(LOCKED_METRICS) + textwrap.dedent(code), url) == "0\n"
+
+
+@pytest.mark.usefixtures("sample")
+def test_child_that_inherits_locked_metrics_exits(url):
+    code = f"""
+    if not (pid := os.fork()):
+        signal.alarm({HANG_TIMEOUT:.0f})
+        run_thread = publisher.Publisher._run
+        publisher.Publisher._run = lambda self: (wait_for_wakeup(self), run_thread(self))
+
+        def wait_for_wakeup(self):  # so that the exit handler comes first
+            while not self._waiters:
+                time.sleep(0.01)
+
+        dlm.lock("r", 1000)
+        sys.exit()
+    is_forked.set()
+    say(os.waitpid(pid, 0)[1])
+    """
+    assert run(source(LOCKED_METRICS) + textwrap.dedent(code), url) == "0\n"
+
+
+def test_worker_is_counted_although_its_call_gave_up_waiting(sample, url):
+    code = """
+    import multiprocessing
+
+    def job():
+        def refresh(refresh=prometheus._publisher()._refresh):
+            time.sleep(0.3)
+            refresh()
+
+        prometheus._publisher()._refresh = refresh
+        publisher._CALL_TIMEOUT = 0.01
+        work()
+
+    worker = multiprocessing.get_context("fork").Process(target=job)
+    worker.start()
+    worker.join()
+    """
+    run(source(code), url)
+    assert_blocks(sample, 1)
 
 
 @pytest.mark.timing
