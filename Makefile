@@ -251,8 +251,8 @@ test-slow: $(TESTABLE) # run the slow tests, including the variants for other ev
 
 # `test-matrix` runs all slow tests on the oldest Python, so these are the ones that can behave differently on another.
 test-slow-debug: $(TESTABLE) # run the slow tests that `make check` needs on the debug build
-	$(BIN)/python -m pytest $(PARALLEL) \
-		-m 'slow and not (timing or check or one_python or valkey91) and (event_loop or not uvloop)'
+	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and (two_pythons or newest_python) and not (timing or check or valkey91)' \
+		$$(.ci/marked two_pythons newest_python)
 
 test-timing: $(TESTABLE) release # run the tests that depend on real durations; needs an idle machine
 	$(RELEASE)/python -m pytest $(PARALLEL) -m timing
@@ -286,7 +286,7 @@ test-dependents: $(TESTABLE) $(WHEEL) # test packages that depend on redlock-py 
 WITH_REDIS_PY = packages=$$(ls -d "$(CURDIR)"/.venvs/$1/lib/*/site-packages/redis) && PYTHONPATH=$${packages%/redis}
 WITH_OLDEST_REDIS_PY = $(call WITH_REDIS_PY,oldest-redis-py)
 
-# The next two steps list their files, because not every test module can be imported with this redis-py.
+# The next two steps pass files, because not every test module can be imported with this redis-py.
 test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the tests sensitive to the redis-py version
 	$(WITH_OLDEST_REDIS_PY) $(BIN)/python -m pytest $(PARALLEL) -m 'not (timing or check or uvloop)' \
 		tests/cli/test_{doctor,output_and_options}.py \
@@ -296,8 +296,7 @@ test-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed # run the te
 		tests/security/test_{credentials,expiring_credentials,secrets,tls}.py
 
 test-timing-oldest-redis-py: $(TESTABLE) .venvs/oldest-redis-py/.installed release # test short timeouts on that version
-	$(WITH_OLDEST_REDIS_PY) $(RELEASE)/python -m pytest --numprocesses=2 -m short_timeouts \
-		tests/compat/test_differential.py tests/failover/test_sentinel.py
+	$(WITH_OLDEST_REDIS_PY) $(RELEASE)/python -m pytest --numprocesses=2 -m short_timeouts $$(.ci/marked short_timeouts)
 
 test-redis-py-7: $(TESTABLE) .venvs/redis-py-7/.installed # check for leaks on a redis-py whose reprs show passwords
 	$(call WITH_REDIS_PY,redis-py-7) $(BIN)/python -m pytest tests/security/test_secrets.py

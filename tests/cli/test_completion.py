@@ -13,8 +13,6 @@ import pytest
 
 from support.tools import require_program
 
-pytestmark = pytest.mark.one_python
-
 LINES = {
     "redlock st": "redlock status ",
     "redlock --quiet lock --retry-c": "redlock --quiet lock --retry-count ",

@@ -8,8 +8,6 @@ import pytest
 
 from support.command import urls
 
-pytestmark = pytest.mark.one_python
-
 
 class PanicException(BaseException):
     """Like the exception that PyO3 raises for a panic."""

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from redlock.demo.servers import _free_ports
-
-pytestmark = pytest.mark.one_python
 
 
 def test_demo_parses_its_own_arguments(run):

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from support.command import urls
-
-pytestmark = pytest.mark.one_python
 
 TTL = "20s"
 

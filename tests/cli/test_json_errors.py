@@ -15,8 +15,6 @@ from redlock.cli.output import ErrorCode
 from support.command import WORDS, run_cli, urls
 from support.locks import occupy, with_long_timeout
 
-pytestmark = pytest.mark.one_python
-
 LOCK = ["lock", "r", "20s", "--retry-count=0"]
 RUN = ["run", "r", "--", "true"]
 EXTEND = ["extend", "r", "key", "20s"]

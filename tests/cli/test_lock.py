@@ -21,8 +21,6 @@ from support.locks import HANG_TIMEOUT, held, nothing_left
 from support.scripted import NIL
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 TTL_MS = "300000"  # outlasts many process startups on a busy machine
 
 

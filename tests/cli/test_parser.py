@@ -6,8 +6,6 @@ import pytest
 
 from redlock.cli import parser
 
-pytestmark = pytest.mark.one_python
-
 
 @pytest.mark.parametrize("count", ["0", "-1", "many", "10001", pytest.param("9" * 5000, id="5000 digits")])
 def test_doctor_rejects_invalid_sample_count(capsys, count):

@@ -41,8 +41,6 @@ from support.locks import HANG_TIMEOUT, held, nothing_left, occupy
 from support.processes import is_gone, state, wait_until_listening
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 GROUP_RULES = """
                  program      pool               forwarder
 SIGTERM          TERM wait 0  TERM+TERM wait 0   TERM+TERM wait 0

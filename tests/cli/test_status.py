@@ -17,8 +17,6 @@ from support.command import command, urls
 from support.locks import TTL_MS, held, manager, nothing_left, occupy, warm
 from support.servers import queue_key, wait_until
 
-pytestmark = pytest.mark.one_python
-
 ME = f"{socket.gethostname()}:{os.getpid()}"
 SINCE = r"since \d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC \([\d.]+m?s ago\)"
 

@@ -20,8 +20,6 @@ from support.command import command, run_cli, urls
 from support.locks import TTL_MS, manager, take
 from support.tools import require_program
 
-pytestmark = pytest.mark.one_python
-
 ORDINARY = ["job", "app:orders/{7} eu", "café", "cafe\u0301", "заказ", "注文", "नौकरी", "งานที่", "🔒", "❤️"]
 # Neighbors that a careless escape, a lossy decoding, padding or truncation would print alike.
 ALIKE = [b"a\nb", b"a\\nb", b"a b", b"\x85", b"\xc2\x85", b"\\x85", b"\xfe", b"a", b"a ", b" a", b"a\\x20"]

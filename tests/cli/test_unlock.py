@@ -12,8 +12,6 @@ from redlock import Redlock
 from support.command import command, urls
 from support.locks import held, nothing_left, occupy
 
-pytestmark = pytest.mark.one_python
-
 TTL = "20s"
 
 

@@ -9,8 +9,6 @@ import pytest
 from redlock import AsyncRedlock, Redlock
 from support.locks import TTL_MS
 
-pytestmark = pytest.mark.one_python
-
 BOM = "\N{BYTE ORDER MARK}"
 URL = "redis://:Secret@127.0.0.1:1"
 

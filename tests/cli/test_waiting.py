@@ -16,7 +16,7 @@ WAITS = {"lock": ["lock", "r", "20s", "--retry-count=-1"], "run": ["run", "r", "
 CAUSES = {"kill": "Redis at 127.0.0.1:{}/0: ", "freeze": "Redis at 127.0.0.1:{}/0 timed out"}
 LIMIT = 1.5  # the guaranteed second, plus a margin for a busy machine
 
-pytestmark = [pytest.mark.one_python, pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))]
+pytestmark = pytest.mark.parametrize("words", WAITS.values(), ids=list(WAITS))
 
 
 def next_line(process, timeout):

@@ -24,8 +24,6 @@ from support.servers import RESP2, wait_until
 from support.tools import skip_or_fail
 from support.topology import SERVICE, Sentinel
 
-pytestmark = pytest.mark.one_python
-
 HERE = Path(__file__).parent
 DEFAULT = HERE.parents[1] / ".venvs" / "redlock-py" / "bin" / "python"
 

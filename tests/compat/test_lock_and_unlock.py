@@ -213,7 +213,6 @@ def test_lone_surrogate_raises_value_error(scripted):
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_resource_size_limit(masters):
     (server,) = masters(1)
     dlm = Redlock([server.url])
@@ -451,7 +450,6 @@ def test_custom_client_retry_delay_uses_time_sleep(monkeypatch):
     assert delays == pytest.approx([10] * 20, abs=2)
 
 
-@pytest.mark.one_python
 def test_full_retry_delay_follows_each_attempt(scripted):
     server = scripted(lambda command: NIL if command.name == "SET" else None)
     start = time.monotonic()

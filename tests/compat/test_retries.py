@@ -13,7 +13,7 @@ import pytest
 from support.locks import TTL_MS, occupy, warm
 from support.servers import wait_until
 
-pytestmark = [pytest.mark.one_python, pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)]
+pytestmark = pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)
 
 
 def messages(caplog, level):

@@ -15,8 +15,6 @@ from support.command import run_cli, urls
 from support.locks import HANG_TIMEOUT, TTL_MS, held, occupy, with_long_timeout
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 in_threads_and_asyncio = pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)
 
 

@@ -32,8 +32,6 @@ from support.scripted import NIL, OK, Action, DelayedReply
 from support.servers import queue_key, wait_until
 from support.topology import SERVICE, SLOTS, Cluster
 
-pytestmark = pytest.mark.one_python
-
 PATIENT = {"retry_count": 400, "retry_delay": 0.05}  # longer than a failover, which takes some seconds, but bounded
 
 

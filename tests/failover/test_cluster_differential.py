@@ -14,8 +14,6 @@ from support.programs import source_of
 from support.servers import LOOPBACK
 from support.topology import Cluster
 
-pytestmark = pytest.mark.one_python
-
 WORKER = source_of("cluster_client")
 
 

@@ -18,7 +18,7 @@ from support.locks import HANG_TIMEOUT, occupy, take
 from support.programs import Program
 from support.servers import LOOPBACK, wait_until
 
-pytestmark = [pytest.mark.one_python, pytest.mark.timing]
+pytestmark = pytest.mark.timing
 
 WITH_TRACKING = ["one server", "three servers", "Sentinel", "Cluster"]
 TWEMPROXY = pytest.param("twemproxy", marks=[pytest.mark.check, pytest.mark.linux("twemproxy")])

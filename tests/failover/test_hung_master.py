@@ -17,8 +17,6 @@ from support.scripted import reporting
 from support.servers import wait_until
 from support.topology import GOSSIP, SERVICE, Sentinel, replicate
 
-pytestmark = pytest.mark.one_python
-
 PATIENT = "?socket_connect_timeout=100"  # only the sentinel can end a connection attempt within a test
 
 

@@ -14,8 +14,6 @@ from support.interface import Interface
 from support.locks import HANG_TIMEOUT, take
 from support.restarts import GRACE_PERIOD, IDLE_SPELL, lock_once
 
-pytestmark = pytest.mark.one_python
-
 
 @contextlib.contextmanager
 def idle_callers(servers, timeouts, query=""):

@@ -15,8 +15,6 @@ from support.scripted import NIL, Action
 from support.servers import wait_until
 from support.topology import replicate
 
-pytestmark = pytest.mark.one_python
-
 TOO_FEW = "too few replicas: 0 acknowledged the lock, but min_replicas is 1"
 
 

@@ -14,8 +14,6 @@ from support.scripted import address_of
 from support.servers import wait_until
 from support.topology import SERVICE
 
-pytestmark = pytest.mark.one_python
-
 POLLING_TIME = 1.0  # seconds in which a holder would poll several times
 
 

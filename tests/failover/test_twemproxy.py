@@ -10,7 +10,7 @@ import pytest
 from redlock import LockLost, QuorumUnavailable, Redlock
 from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, nothing_left, take
 
-pytestmark = [pytest.mark.one_python, pytest.mark.check, pytest.mark.linux("twemproxy")]
+pytestmark = [pytest.mark.check, pytest.mark.linux("twemproxy")]
 
 
 def test_release_reaches_restarted_backend(spawn, twemproxy):

@@ -15,8 +15,6 @@ from support.programs import run
 from support.proxy import Mode
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 
 def stays_free(server, seconds=0.4):
     """Check that no key appears while commands in flight arrive."""

@@ -11,8 +11,6 @@ from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, manager, take
 from support.scripted import NIL, OK, PUSH, Action, DelayedReply
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 ERRORS = {
     "LOADING": b"-LOADING Redis is loading the dataset in memory\r\n",
     "CLUSTERDOWN": b"-CLUSTERDOWN The cluster is down\r\n",

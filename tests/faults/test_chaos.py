@@ -9,7 +9,6 @@ from chaos.random_faults import PERMITS, Chaos, count_lost_updates, overlapping_
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 @pytest.mark.usefixtures("_background_loop")
 def test_no_lost_updates(record_property):
     """Stale writes by holders that were paused for too long do not count: only fencing can prevent them."""

@@ -14,8 +14,6 @@ from support.clients import also_through_delegates
 from support.locks import TTL_MS, held, manager, nothing_left, warm, with_long_timeout
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 KEY = b"host:1"
 
 

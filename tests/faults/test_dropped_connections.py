@@ -11,7 +11,7 @@ from redlock import Redlock
 from support.locks import occupy, take
 from support.servers import wait_until
 
-pytestmark = [pytest.mark.one_python, pytest.mark.timing]
+pytestmark = pytest.mark.timing
 
 
 @pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)

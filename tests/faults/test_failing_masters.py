@@ -29,8 +29,6 @@ from support.proxy import Mode, syn_black_hole
 from support.scripted import DelayedReply
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 SIZES = [1, pytest.param(2, marks=pytest.mark.slow), 3, pytest.param(5, marks=pytest.mark.slow)]
 
 

@@ -15,9 +15,6 @@ from support.loops import run
 from support.proxy import syn_black_hole
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
-
 OTHER_FAULTS = ["refused", "unresponsive", "password changed"]
 
 

@@ -14,8 +14,6 @@ from support.locks import TTL_MS, amanager, awarm, held, manager, occupy, take, 
 from support.proxy import Mode
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 LONG_TTL = 600  # seconds; no renewal is due during a test
 
 

@@ -15,8 +15,6 @@ from redlock._asyncio.loop_host import _Caller
 from support.clients import CustomClient
 from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, amanager, atake, awarm, manager, nothing_left, take, warm
 
-pytestmark = pytest.mark.one_python
-
 DRIFT_MS = TTL_MS // 100 + 2
 DELAY = 0.4  # seconds
 SHORT_MS = 300  # shorter than `DELAY`

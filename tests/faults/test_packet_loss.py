@@ -11,7 +11,7 @@ from support.locks import nothing_left
 from support.network import CLIENT, SERVER, Network, why_unavailable
 from support.servers import wait_until
 
-pytestmark = [pytest.mark.one_python, pytest.mark.timing, pytest.mark.linux("network namespaces")]
+pytestmark = [pytest.mark.timing, pytest.mark.linux("network namespaces")]
 
 # In seconds. A replacement connection opens soon after this, but the kernel retransmits the old command a second later.
 SHORT_OUTAGE = 1.8

@@ -11,8 +11,6 @@ from redlock._redlock import EXTEND_SCRIPT, SHORTEN_SCRIPT
 from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, assert_refused, take
 from support.servers import ServerKind, wait_until
 
-pytestmark = pytest.mark.one_python
-
 
 def bulk(text):
     return b"$%d\r\n%b\r\n" % (len(text), text)

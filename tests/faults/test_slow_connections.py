@@ -18,8 +18,6 @@ from support.proxy import syn_black_hole
 from support.scripted import Action, address_of
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 LATENCY = 0.15  # seconds one way; connecting takes two or more round trips, which is longer than a round
 CALLS = 10  # many more than needed
 NAMES = pytest.mark.skipif(not names.AVAILABLE, reason="needs a C compiler, and LD_PRELOAD")

@@ -9,8 +9,6 @@ import pytest
 
 from support.locks import TTL_MS, TTL_SECONDS, held
 
-pytestmark = pytest.mark.one_python
-
 
 @pytest.mark.timing
 @pytest.mark.parametrize("fencing", [False, True])

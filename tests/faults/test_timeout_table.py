@@ -34,7 +34,6 @@ def duration(call, dlm, lease):
     return time.monotonic() - start
 
 
-@pytest.mark.one_python
 @pytest.mark.timing
 def test_calls_take_as_long_as_documented(spawn):
     server = spawn()
@@ -51,7 +50,6 @@ def test_calls_take_as_long_as_documented(spawn):
     assert {case: call.result() for case, call in running.items()} == pytest.approx(expected, abs=0.4)
 
 
-@pytest.mark.one_python
 @pytest.mark.timing
 def test_queued_call_overruns_timeout_as_documented(spawn):
     """The worst case: the holder's lock is due to expire just before the timeout, so the call starts a last round."""

@@ -14,8 +14,6 @@ from redlock import AsyncRedlock, FencingUnavailable, LockLost, QuorumUnavailabl
 from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, atake, manager, take, warm
 from support.servers import ServerKind, wait_until
 
-pytestmark = pytest.mark.one_python
-
 FENCE = b"r::rlfence"
 
 

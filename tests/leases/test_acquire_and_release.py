@@ -202,7 +202,6 @@ def test_acquire_raises_if_majority_is_down(servers, dlm):
     nothing_left(servers[:1])
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_acquire_raises_if_majority_hangs(servers, dlm):
     for server in servers[1:]:
@@ -427,7 +426,6 @@ def test_stats_count_outcomes(servers, dlm):
     assert after.servers[2].failure is None
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_stats_count_server_timeouts(servers, dlm):
     for server in servers[1:]:

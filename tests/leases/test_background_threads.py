@@ -16,6 +16,8 @@ from support.clients import custom_client
 from support.locks import HANG_TIMEOUT, take
 from support.servers import wait_until
 
+pytestmark = pytest.mark.two_pythons
+
 THREADS = 32
 LEASES = 100
 TTL = 600  # seconds

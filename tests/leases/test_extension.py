@@ -29,8 +29,6 @@ from support.locks import (
 )
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 SHORT = 0.5  # seconds: a lease that expires within a test
 LONG = 600  # seconds
 

@@ -17,8 +17,6 @@ import pytest
 from redlock import AsyncRedlock, LockLost, Redlock
 from support.locks import amanager, atake, take
 
-pytestmark = pytest.mark.one_python
-
 TTL_MS = 90_000
 TTL_SECONDS = TTL_MS / 1000
 SOON = 8.0  # seconds: a hang limit; the loss is normally reported within one

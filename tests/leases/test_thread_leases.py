@@ -32,6 +32,8 @@ from support.locks import (
 from support.programs import Program, run
 from support.servers import wait_until
 
+pytestmark = pytest.mark.two_pythons
+
 
 @pytest.fixture
 def dlm(servers):

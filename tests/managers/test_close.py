@@ -175,7 +175,6 @@ def test_manager_per_block_does_not_leak_descriptors(interface, servers, closes)
     assert max(counts) - counts[0] < 40
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_closed_managers_respect_max_connections(masters):
     (server,) = masters(1)

@@ -16,8 +16,6 @@ from support.locks import TTL_MS, TTL_SECONDS, take
 from support.programs import run
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 
 def test_rounds_votes_and_reconnects_are_logged(interface, spawn, caplog):
     server = spawn(password="hunter2")

@@ -10,8 +10,6 @@ from redlock import Lock
 from support.locks import TTL_MS, nothing_left, occupy, take
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 
 def use_everything(dlm, server, name):
     """Make each public call, with ``name`` as a prefix. Each kind of lock waits twice, and times out once."""

@@ -16,8 +16,6 @@ from redlock._redlock import READ_LOCK_MARKER
 from redlock.testing import MemoryServer, MemoryServers
 from support.locks import TTL_MS, held, manager, nothing_left, occupy, take, with_long_timeout
 
-pytestmark = pytest.mark.one_python
-
 
 @pytest.fixture(params=["native", "delegates", "memory"])
 def managers(request, interface, masters):

@@ -18,8 +18,6 @@ from redlock.cli import durations, parser, servers
 from support.locks import with_long_timeout
 from support.readers import add_readers
 
-pytestmark = pytest.mark.one_python
-
 URL = "redis://127.0.0.1:1"  # nothing connects to it
 PAGE = (Path(__file__).parents[2] / "docs/reference/limits.md").read_text()
 LIMITS = {size: int(limit.replace(",", "")) for size, limit in re.findall(r"^\| (.+?) \| ([\d,]+)", PAGE, re.MULTILINE)}

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from datetime import datetime, timezone
 
-import pytest
-
 from support.locks import manager
-
-pytestmark = pytest.mark.one_python
 
 UNIQUE = b"q7ZkP0aLx3VbN8sTe1RwYc"
 LEASE = b"redlock/web-1.a_b/7/1500/" + UNIQUE

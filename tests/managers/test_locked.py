@@ -13,8 +13,6 @@ from support.clients import also_through_delegates, custom_client
 from support.locks import TTL_SECONDS, manager, nothing_left, occupy
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 
 def commands_of(server, call):
     """Count the commands that ``call`` sends, except for the test's own."""

@@ -17,8 +17,6 @@ from support.clients import needs_option
 from support.locks import TTL_MS, nothing_left
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 
 @pytest.fixture
 def proxy(masters, make_proxy):

@@ -333,7 +333,6 @@ def test_redlock_servers_fixture_is_reset_for_each_test(redlock_servers):
     assert not any(server.get("r") for server in redlock_servers)
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_unused_pytest_plugin_does_not_import_redis_py():
     """Every run of pytest imports it in an environment that has this package."""
@@ -354,7 +353,6 @@ def test_import_before_pytest_starts(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_memory_url_is_reset_without_fixture(tmp_path):
     source = """if True:
         import pytest, redlock

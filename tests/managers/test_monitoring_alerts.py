@@ -14,8 +14,6 @@ from support.locks import flush
 from support.programs import Program
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 GUIDE = Path(__file__).parents[2] / "docs" / "monitoring.md"
 LONG = 30  # seconds; a hung server counts as failing after five
 

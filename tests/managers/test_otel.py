@@ -262,7 +262,6 @@ for count in 5, 2, 1:
         "make_global; explicit; default",
     ],
 )
-@pytest.mark.one_python
 def test_provider_counts_all_managers_whenever_it_becomes_global(masters, steps):
     source = """
 first, second, other = map(used_manager, "abc")
@@ -456,7 +455,6 @@ def test_age_covers_restored_key_but_does_not_tell_holder(masters):
 
 
 @pytest.mark.linux("SIGALRM")
-@pytest.mark.one_python
 def test_signal_handler_may_release_while_sdk_records():
     """The signal arrives at each line in turn that the SDK's metrics run for another release."""
     source = """
@@ -767,7 +765,6 @@ def test_hold_is_reported_once_and_ends_when_release_is_called(masters):
     assert second.held_for is None
 
 
-@pytest.mark.one_python
 @also_through_delegates
 def test_call_fails_if_lock_expires_during_hook(servers, interface, delegates):
     @contextlib.contextmanager

@@ -16,8 +16,6 @@ from support.clients import custom_client
 from support.locks import atake, nothing_left, take, warm
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 TTL_MS = 60_000  # longer than these tests take on a slow machine
 TTL_SECONDS = TTL_MS / 1000
 

@@ -348,7 +348,6 @@ def test_event_loop_keeps_few_unused_connections(masters):
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_manager_deletion_during_slow_authentication(masters, make_proxy):
     """The destructor holds the GIL and must not block, because the driver may wait for the GIL to poll for replies."""
     servers = masters(3)

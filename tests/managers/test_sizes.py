@@ -17,8 +17,6 @@ from support.locks import HANG_TIMEOUT, occupy, take, with_long_timeout
 from support.readers import add_readers
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 PERMITS = ["r", *(f"r::rlpermit:{number}" for number in range(2, 1001))]
 PLAIN_VALUE = "v" * 22
 

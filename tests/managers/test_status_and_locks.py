@@ -20,8 +20,6 @@ from support.proxy import Mode
 from support.servers import wait_until
 from support.topology import Cluster
 
-pytestmark = pytest.mark.one_python
-
 ME = f"{socket.gethostname()}:{os.getpid()}"
 
 

@@ -20,6 +20,8 @@ from support.loops import run
 from support.programs import Program
 from support.servers import wait_until
 
+pytestmark = pytest.mark.two_pythons
+
 KINDS = {
     "mutex": lambda dlm, **options: dlm.mutex("r", **options),
     "reentrant": lambda dlm, **options: dlm.mutex("r", reentrant=True, **options),

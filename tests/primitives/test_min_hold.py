@@ -14,8 +14,6 @@ from support.locks import held, manager, nothing_left, take, warm
 from support.programs import Program
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 
 def left(servers):
     """Seconds until the lock expires on a majority."""

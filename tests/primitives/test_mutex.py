@@ -22,6 +22,8 @@ from support.programs import run
 from support.scripted import NIL, DelayedReply
 from support.servers import wait_until
 
+pytestmark = pytest.mark.two_pythons
+
 
 def in_thread(function, *arguments):
     with ThreadPoolExecutor(1) as pool:

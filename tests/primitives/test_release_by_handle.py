@@ -23,6 +23,8 @@ from support.programs import Program
 from support.proxy import Mode
 from support.servers import wait_until
 
+pytestmark = pytest.mark.two_pythons
+
 # -- which hold is released --------------------------------------------------------------------------------------------
 
 

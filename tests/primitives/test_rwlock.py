@@ -197,15 +197,23 @@ def test_every_caller_makes_progress_under_contention(client, pool):
 # -- deadlines ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.one_python
+def wait_for_renewal(lease, dlm):
+    """Make a renewal of the only reader due, and wait until the servers have applied it."""
+    for client in dlm.servers:
+        client.expire("r", LONG_TTL // 2)
+    lease._state.advance(LONG_TTL / 2)
+    wait_until(lambda: lease.remaining > LONG_TTL / 2, what="a renewal")
+    assert dlm.status("r").holders[0].remaining > LONG_TTL / 2
+
+
 def test_read_lock_is_renewed(interface, servers):
     """Redisson 1604."""
-    with interface.manager(servers).rwlock("r", ttl=1.5).read:
-        time.sleep(2)
+    with interface.manager(servers).rwlock("r", ttl=LONG_TTL).read as lease:
+        for _ in range(2):
+            wait_for_renewal(lease, manager(servers))
         assert not can_write(manager(servers))
 
 
-@pytest.mark.one_python
 def test_short_read_does_not_shorten_long_read(client):
     """Redisson 3.11.1."""
     with client().rwlock("r", renew=False).read:
@@ -288,7 +296,6 @@ def test_in_memory_readers_renew_and_expire():
         servers.lose("r")
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_in_memory_servers_match_lua_script(masters):
     """The TTLs are far apart, so that the duration of this test makes no difference."""
@@ -316,7 +323,6 @@ def test_in_memory_servers_match_lua_script(masters):
 # -- fairness ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_waiting_writer_blocks_new_readers_but_not_renewal(client, pool):
     """Redisson 5379, and Symfony."""
@@ -801,7 +807,6 @@ def test_read_fails_fast_without_acl_permissions(masters, denied):
     nothing_left([server])
 
 
-@pytest.mark.one_python
 @pytest.mark.slow
 def test_release_without_evalsha_reaches_frozen_server(masters):
     (server,) = masters(1)

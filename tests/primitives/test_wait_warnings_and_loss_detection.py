@@ -28,8 +28,6 @@ from support.programs import Program
 from support.proxy import Mode, syn_black_hole
 from support.servers import ServerKind, wait_until
 
-pytestmark = pytest.mark.one_python
-
 # -- waits -------------------------------------------------------------------------------------------------------------
 
 

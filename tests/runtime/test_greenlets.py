@@ -14,6 +14,8 @@ import pytest
 from support.locks import HANG_TIMEOUT, TTL_MS, manager, nothing_left, occupy, with_long_timeout
 from support.programs import run, source_of
 
+pytestmark = pytest.mark.two_pythons
+
 LIBRARIES = {
     "gevent": """
 from gevent import monkey; monkey.patch_all(**PATCHES)

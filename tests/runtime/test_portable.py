@@ -25,6 +25,8 @@ from fakeredis import TcpFakeServer
 
 from redlock import AsyncRedlock, LockContended, LockLost, QuorumUnavailable, Redlock
 
+pytestmark = pytest.mark.two_pythons
+
 TTL_MS = 20_000
 TTL_SECONDS = TTL_MS / 1000
 SHORT_TTL_MS = 1000

@@ -21,7 +21,7 @@ from support.locks import TTL_MS, held, is_held, manager, nothing_left, warm
 from support.programs import PRELUDE, Program, run
 from support.servers import wait_until
 
-pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+pytestmark = [pytest.mark.two_pythons, pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")]
 
 HANG_TIMEOUT = 20.0  # seconds; a program that takes longer hangs
 

@@ -150,7 +150,6 @@ def test_credentials_not_in_thread_dump(masters):
 
 @pytest.mark.linux("/proc")
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_credentials_not_in_cli_arguments(masters):
     """Every user of a machine can read the arguments of a process. Only its own user can read its environment."""
     (server,) = masters(1)
@@ -186,7 +185,6 @@ def test_credentials_not_sent_to_untrusted_server(masters, logged, authority, ot
     assert_secret(logged())
 
 
-@pytest.mark.one_python
 def test_tls_url_never_sends_plaintext_credentials(masters, make_proxy, logged):
     (server,) = masters(1)
     restrict(server)
@@ -535,7 +533,6 @@ def test_fuzzed_url_does_not_leak_credentials(item):
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES) | st.text(max_size=5), VALUES, max_size=5))
 def test_fuzzed_mapping_does_not_leak_credentials(item):
@@ -543,7 +540,6 @@ def test_fuzzed_mapping_does_not_leak_credentials(item):
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 @QUICK
 @given(st.dictionaries(st.sampled_from(NAMES), VALUES, max_size=3), VALUES, VALUES)
 def test_fuzzed_credentials_fail_cleanly(item, username, password):

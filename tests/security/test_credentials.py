@@ -244,7 +244,6 @@ def patch(request):
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_provider_does_not_block_greenlets(three, patch):
     servers, _ = three
     program = f"""
@@ -273,7 +272,6 @@ print(bool(dlm.lock("r", 20_000)), dlm.stats().servers[0].failure)
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_waiting_greenlet_authenticates_with_provider(three, patch):
     """The driver waits for the lock, so it has to authenticate as well."""
     servers, _ = three
@@ -306,7 +304,6 @@ print(type(results[0]).__name__)
 
 
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_hung_provider_does_not_block_exit(masters):
     (server,) = masters(1)
     program = """

@@ -17,8 +17,6 @@ from support.locks import TTL_MS, TTL_SECONDS, nothing_left, occupy, take
 from support.loops import run
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 CredentialProvider = getattr(redis, "CredentialProvider", object)  # redis-py 4.3 has none
 needs_async_providers = pytest.mark.skipif(
     not hasattr(CredentialProvider, "get_credentials_async"), reason="this redis-py has no async providers"

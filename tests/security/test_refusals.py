@@ -16,8 +16,6 @@ from support.locks import HANG_TIMEOUT, TTL_MS, nothing_left
 from support.scripted import NIL, OK, DelayedReply
 from support.servers import ServerKind, wait_until
 
-pytestmark = pytest.mark.one_python
-
 FAIL_FAST = 3.0  # seconds; the limit on a slow machine, not a measurement
 PROTOCOLS = [pytest.param(2, marks=pytest.mark.slow), 3]
 

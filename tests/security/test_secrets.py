@@ -134,7 +134,6 @@ def test_duplicate_master_report_does_not_leak_password(logged, twice):
 
 @pytest.mark.parametrize("where", ["argument", "environment"])
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_cli_does_not_leak_password(spawn, where):
     server = spawn(password="another")
     url = f"redis://:{CANARY}@{server.host}:{server.port}"
@@ -330,7 +329,6 @@ def test_unlock_instance_does_not_leak_sentinel_password(interface, failing_sent
 
 @pytest.mark.parametrize("options", [[], ["--json"]], ids=["text", "json"])
 @pytest.mark.slow
-@pytest.mark.one_python
 def test_doctor_does_not_leak_sentinel_password(failing_sentinel, options):
     _, out, err = run_cli(*options, "doctor", env={"REDLOCK_URLS": url_through(failing_sentinel)})
     assert "is unavailable" in out

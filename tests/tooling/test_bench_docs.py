@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.one_python
-
 
 @pytest.mark.parametrize(
     "ours, theirs, is_loss",

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.one_python
-
 WORKER = Path(__file__).parents[2] / "benches" / "worker.py"
 
 

@@ -16,8 +16,6 @@ import pytest
 import redlock
 from support.programs import run, source_of
 
-pytestmark = pytest.mark.one_python
-
 REPOSITORY = Path(__file__).parents[2]
 ROOT = Path(redlock.__file__).parent
 MODULES = {

@@ -5,11 +5,7 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-import pytest
-
 import redlock
-
-pytestmark = pytest.mark.one_python
 
 ROOT = Path(redlock.__file__).parent
 SYNC_NAMES = {"__aenter__": "__enter__", "__aexit__": "__exit__", "aclose": "close"}

@@ -12,8 +12,6 @@ from support.locks import HANG_TIMEOUT, occupy
 from support.loops import run
 from support.servers import wait_until
 
-pytestmark = pytest.mark.one_python
-
 LONG_MS = 600_000
 
 

@@ -15,8 +15,6 @@ from redlock import AsyncRedlock, QuorumUnavailable
 from support.locks import HANG_TIMEOUT, manager, occupy, take
 from support.servers import queue_key, wait_until
 
-pytestmark = pytest.mark.one_python
-
 both_apis = pytest.mark.parametrize("interface", ["threads", "asyncio"], indirect=True)
 
 

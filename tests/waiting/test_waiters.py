@@ -14,8 +14,6 @@ from support import programs
 from support.locks import HANG_TIMEOUT, TTL_MS, manager, occupy, take
 from support.servers import queue_key, wait_until
 
-pytestmark = pytest.mark.one_python
-
 LOCK_VALUE = "k" * 22
 UNKNOWN = Waiter(None, None, None)
 
