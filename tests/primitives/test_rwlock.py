@@ -27,6 +27,7 @@ from support.clients import CustomClient
 from support.locks import HANG_TIMEOUT, TTL_MS, amanager, held, manager, nothing_left, occupy, take, warm
 from support.loops import run
 from support.programs import Program
+from support.restarts import LONG_TTL
 from support.servers import wait_until
 
 GATE, READERS = "r::rlgate{r}", "r::rlreaders{r}"
@@ -218,7 +219,8 @@ def test_short_read_does_not_shorten_long_read(client):
     """Redisson 3.11.1."""
     with client().rwlock("r", renew=False).read:
         short = client().rwlock("r", ttl=1, renew=False).read.acquire()
-        short.extend()
+        with contextlib.suppress(LockLost):  # after a pause
+            short.extend()
         time.sleep(1.1)
         assert not can_write(client())
 
@@ -326,8 +328,10 @@ def test_in_memory_servers_match_lua_script(masters):
 @pytest.mark.slow
 def test_waiting_writer_blocks_new_readers_but_not_renewal(client, pool):
     """Redisson 5379, and Symfony."""
-    with client().rwlock("r", ttl=1.5).read:
+    with client().rwlock("r", ttl=LONG_TTL).read as lease:
         writer = waiting_writer(pool, client)
+        lease._state.advance(LONG_TTL / 2)
+        wait_until(lambda: lease.remaining > LONG_TTL / 2, what="a renewal")
         time.sleep(2)  # longer than the gate's TTL
         with pytest.raises(LockContended, match=r"'r' has (a|an active or) waiting writer"):
             pool.submit(client().rwlock("r", timeout=0).read.acquire).result()

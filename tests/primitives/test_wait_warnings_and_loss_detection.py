@@ -626,7 +626,7 @@ def test_lease_survives_rolling_data_loss(servers, clients):
         wait_until(lambda: all(held(servers)))
         time.sleep(0.3)
         for server in servers:
-            server.admin.flushall()
+            server.admin.delete("r")  # the read after a flush could see two of these losses at once
             lease.extend()
             wait_until(lambda server=server: server.admin.exists("r"))
 
