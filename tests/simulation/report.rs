@@ -108,9 +108,10 @@ mod mutants {
         }
     }
 
-    /// Runs the same seeds with every mutant, except for one that is too rare outside its own scenario.
-    pub fn mutants(seeds: Seeds) -> Vec<Row> {
+    /// Runs each mutant with its seeds. One is too rare outside its own scenario, and gets only the seeds of that.
+    pub fn mutants(seeds_for: impl Fn(Mutant) -> Seeds) -> Vec<Row> {
         let run_mutant = |&mutant: &Mutant| {
+            let seeds = seeds_for(mutant);
             let seeds = if mutant == Mutant::BareQuorumStays { seeds.at_position(ROLLING_FAULTS) } else { seeds };
             let run = runner::run(seeds, Some(mutant), assumption_for(mutant));
             println!("{mutant:?}: {}", run.explain());
