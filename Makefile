@@ -40,6 +40,8 @@ UWSGI := $(if $(shell command -v uwsgi_python3),.venvs/uwsgi/.installed)
 export PYTEST_XDIST_AUTO_NUM_WORKERS ?= 4
 # Don't restart workers: the replacement would rerun the test that killed the previous worker, and hang again.
 PARALLEL := --numprocesses=auto --dist=loadfile --max-worker-restart=0
+# Collecting the tests caches their bytecode. Otherwise every worker of the first run would compile all of them.
+CACHE_BYTECODE = $1/python -m pytest --collect-only >/dev/null || true
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile .ci/platforms.mk)
 
@@ -62,7 +64,7 @@ test: $(TESTABLE) ## run the Rust tests, a short simulation, and the Python test
 	@.ci/total 'test-python | test-rust $(if $(CHECK_FOLLOWS),,test-short-simulation test-dialogs)'
 
 check: dev ## run linters, type checks, and slow and timing tests; test docs, recipes, mutants, other Pythons, dependents
-	@.ci/total '$(LINT_STEPS)' '$(PYTHON_STEPS) | $(RUST_STEPS)' '$(TIMING_STEPS)'
+	@.ci/total '$(BUILD_STEPS)' '$(UNTIMED_STEPS)' '$(TIMING_STEPS)'
 
 coverage: .venv/.build .venvs/coverage/.installed .venvs/redlock-py/.installed # report line coverage in target/coverage
 	.ci/coverage $(PARALLEL) -m 'not (timing or check)'
@@ -134,11 +136,12 @@ clean: ## remove all build artifacts and virtual environments
 
 # ---- individual steps of `test` and `check` ----
 
-LINT_STEPS := lint-python lint-words lint-actions check-groups | lint-rust
-PYTHON_STEPS := test-slow-debug release check-training test-matrix test-recipes test-oldest-redis-py test-redis-py-7 \
-	test-dependents
-RUST_STEPS := test-schedules test-replies test-model test-simulation test-mutants test-script-model \
-	$(if $(OLDEST_RUST),check-oldest-rust)
+# The compilers run first, so that no test on real servers has to compete with them.
+BUILD_STEPS := release build-long-tests check-training \
+	| lint-python lint-words lint-actions lint-rust test-schedules $(if $(OLDEST_RUST),check-oldest-rust)
+# The second list uses the CPU time that the first one leaves idle.
+UNTIMED_STEPS := test-matrix test-slow-debug test-recipes test-oldest-redis-py \
+	| check-groups test-dependents test-redis-py-7 test-simulation test-mutants test-replies test-model test-script-model
 # These need an idle machine.
 TIMING_STEPS := test-timing test-timing-matrix test-timing-oldest-redis-py test-timing-dependents
 
@@ -175,6 +178,9 @@ SHORT_TESTS := cargo test --locked --quiet --no-fail-fast --profile dev \
 
 mutants: | .venv/bin/python
 	$(BIN)/python tests/simulation/mutate.py
+
+build-long-tests: mutants
+	$(LONG_TESTS) --no-run --test replies_prop --test model --test simulation
 
 test-rust: | rust # run the unit tests
 	$(SHORT_TESTS) --lib
@@ -218,7 +224,7 @@ check-training: .venvs/training/.installed $(WHEEL) # briefly run the training o
 # Set OLDEST_RUST to the bin directory of an existing toolchain. Otherwise rustup installs one.
 check-oldest-rust: # check that all targets compile with the minimum Rust version in Cargo.toml
 	$(if $(OLDEST_RUST),PATH="$(OLDEST_RUST):$$PATH",rustup run --install $(RUST_VERSION)) \
-		env PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 nice -n 19 \
+		env PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 \
 		cargo check --locked --quiet --all-targets --features python,model --target-dir target/oldest-rust
 
 export SEED SEEDS FIRST_SEED BUG BROKEN
@@ -267,7 +273,7 @@ test-recipes: $(TESTABLE) $(UWSGI) docs-site release # test the docs examples an
 	$(RELEASE)/python -m pytest $(PARALLEL) -m 'check and not timing'
 
 test-matrix: $(TESTABLE) $(WHEEL) # run `test-wheel` on the oldest Python, and some tests on the newest
-	.ci/matrix untimed $(PARALLEL)
+	PYTEST_XDIST_AUTO_NUM_WORKERS=6 .ci/matrix untimed $(PARALLEL) # the slow tests wait more
 
 # This gates a release. The environment has only the wheel and the `test` group. redlock-py gets an environment of the
 # same Python version, because the differential tests need the same redis-py in both.
@@ -276,6 +282,7 @@ test-wheel: | $(UV) # run the Python tests against the wheel in DIST (default: d
 	$(INSTALL) --python .venvs/wheel --group test $(or $(DIST),dist)/*.whl
 	$(UV) venv --quiet --clear --python .venvs/wheel/bin/python .venvs/wheel-peer
 	$(INSTALL) --python .venvs/wheel-peer --group redlock-py
+	$(call CACHE_BYTECODE,.venvs/wheel/bin)
 	REDLOCK_PY_PYTHON="$(CURDIR)/.venvs/wheel-peer/bin/python" \
 		.venvs/wheel/bin/python -m pytest $(PARALLEL) -m 'not (timing or check)'
 
@@ -329,9 +336,8 @@ $(UV): | .venv/bin/python
 	$(BIN)/maturin develop --locked --uv
 	touch $@
 
-# Collecting the tests caches their bytecode. Otherwise every worker of the first run would compile all of them.
 .venv/.bytecode: | $(TESTABLE)
-	-$(BIN)/python -m pytest --collect-only >/dev/null
+	$(call CACHE_BYTECODE,$(BIN))
 	touch $@
 
 release: .venvs/release/.installed # install the release wheel into .venvs/release, for benchmarks and `check`
