@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import importlib.util
 import threading
 import time
-from unittest import mock
 
 import pytest
 
@@ -170,7 +168,7 @@ def test_hung_renewals_do_not_keep_recovered_server_from_being_asked():
 def test_brief_stall_does_not_take_a_thread_per_lease(server):
     client = custom_client(server, is_async=False, max_connections=1000)
     dlm = Redlock([client])
-    leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(3000)]
+    leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(15 * THREADS)]
     gate = Gate(client)
     make_due(leases)
     time.sleep(2)
@@ -182,41 +180,24 @@ def test_brief_stall_does_not_take_a_thread_per_lease(server):
     release(leases)
 
 
-@contextlib.contextmanager
-def counting_threads(client, delay=0):
-    """Delay each script. Yields a list that gets the number of additional threads at each one."""
-    run_script, others, counts = client.eval, threading.active_count(), []
+@pytest.mark.timing
+@pytest.mark.parametrize("count, delay, most_threads", [(300, 0.4, 300), (3000, 0, 2 * THREADS)])
+def test_many_short_leases_survive(masters, count, delay, most_threads):
+    client = custom_client(masters(1)[0], is_async=False)
+    dlm = Redlock([client])
+    run_script, threads = client.eval, []
 
     def delayed(*arguments):
-        counts.append(threading.active_count() - others - 2)  # the event thread, and the pool's timer
+        threads.append(threading.active_count())
         return (delay and time.sleep(delay)) or run_script(*arguments)
 
-    with mock.patch.object(client, "eval", delayed):
-        yield counts
-
-
-@pytest.mark.timing
-def test_many_short_leases_survive_slow_client(server):
-    client = custom_client(server, is_async=False)
-    dlm = Redlock([client])
-    with counting_threads(client, delay=0.4) as threads:
-        leases = [take(dlm, f"r{number}", ttl=3) for number in range(300)]
-        time.sleep(7)
-        assert dlm.stats().lost == 0
-    assert max(threads) <= len(leases)
-    release(leases)
-
-
-@pytest.mark.timing
-def test_many_fast_renewals_share_threads(server):
-    client = custom_client(server, is_async=False)
-    dlm = Redlock([client])
-    with counting_threads(client) as threads:
-        leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(3000)]
-        for _ in range(3):
-            make_due(leases)
-            wait_for_renewal(leases)
-    assert max(threads) <= 2 * THREADS
+    client.eval = delayed
+    others = threading.active_count()
+    leases = [take(dlm, f"r{number}", ttl=3 if delay else 6) for number in range(count)]
+    time.sleep(7)
+    assert dlm.stats().lost == 0
+    assert max(threads) - others <= most_threads + 2  # the event thread, and the pool's timer
+    del client.eval
     release(leases)
 
 
