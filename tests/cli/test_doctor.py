@@ -219,7 +219,7 @@ def test_nearly_full_memory_warns(masters, doctor):
 
 
 def test_weak_persistence_warns(spawn, doctor):
-    servers = [spawn(), spawn(aof=True), spawn("--appendonly", "yes", "--appendfsync", "everysec")]
+    servers = [spawn(), *(spawn("--appendfsync", policy, aof=True) for policy in ("always", "everysec"))]
     code, found = doctor(*urls_of(servers), ignore=("same-machine", "latency"))
     expected = [("persistence", "warning", name(server)) for server in (servers[0], servers[2])]
     assert (code, found) == (1, expected)
@@ -335,7 +335,7 @@ def test_missing_lua_module_is_error(spawn, doctor):
 
 
 def test_persistence_is_unknown_without_config(spawn, doctor):
-    server = spawn("--rename-command", "CONFIG", "", aof=True)
+    server = spawn("--appendfsync", "always", "--rename-command", "CONFIG", "", aof=True)
     code, found = doctor(server.url, ignore=("latency",))
     assert (code, found) == (1, [("persistence", "unknown", name(server))])
 
@@ -458,7 +458,7 @@ def test_persistence_warns_until_append_only_file_is_written(spawn, remedy, is_s
 
 
 def test_remedy_for_skipped_fsync_keeps_data_and_lock(spawn, remedy):
-    server = spawn("--no-appendfsync-on-rewrite", "yes", aof=True)
+    server = spawn("--appendfsync", "always", "--no-appendfsync-on-rewrite", "yes", aof=True)
     lease = store_data_and_lock(server)
 
     advice = remedy(server, "persistence")
