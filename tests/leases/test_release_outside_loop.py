@@ -7,6 +7,7 @@ import gc
 import weakref
 
 import pytest
+import redis.asyncio
 
 from redlock import AsyncRedlock, LockLost
 from redlock.testing import MemoryServers
@@ -53,11 +54,12 @@ every_kind = pytest.mark.parametrize(
 
 
 class ClientForAnyLoop(AsyncCustomClient):
+    """Opens a connection for each command, because redis-py binds a connection to one event loop."""
+
     async def execute_command(self, *args, **options):
-        try:
-            return await super().execute_command(*args, **options)
-        finally:
-            await self.connection_pool.disconnect(inuse_connections=False)
+        address = self.connection_pool.connection_kwargs
+        async with redis.asyncio.Redis(host=address["host"], port=address["port"]) as client:
+            return await client.execute_command(*args, **options)
 
 
 @pytest.fixture
