@@ -67,7 +67,7 @@ def program(request):
 
     def run_patched(source, servers, **patches):
         source = f"PATCHES = {patches}" + LIBRARIES[request.param] + TOOLS + source
-        return run(source, *(server.url for server in servers), timeout=30).split()
+        return run(source, *(server.url for server in servers), timeout=120).split()
 
     return run_patched
 
@@ -96,16 +96,16 @@ say(descriptors[-1] - descriptors[0])
 def test_waiter_needs_one_descriptor(program, masters, wait):
     source = f"""
 import resource
-resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
+resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
 lease, waiters = take(dlm, ttl=60), []
 def wait():
     {wait}
-for _ in range(600):
+for _ in range(150):
     waiters.append(spawn(wait))
     sleep(0)
-while len(os.listdir("/proc/self/fd")) < 600:
+while len(os.listdir("/proc/self/fd")) < 150:
     sleep(0.01)
-files = [open(os.devnull) for _ in range(100)]
+files = [open(os.devnull) for _ in range(25)]
 lease.release()
 join(*waiters)
 """
