@@ -169,7 +169,8 @@ lint-words: .venv/.check # check spelling
 
 # These tests run in a copy of the package with mutants the simulation must catch. See tests/simulation/mutants.diff.
 RUST_TESTS := cargo test --locked --quiet --features mutants,model --manifest-path target/mutants/Cargo.toml --target-dir target
-LONG_TESTS := $(RUST_TESTS) --profile soak
+LONG_TESTS := $(RUST_TESTS) \
+	--config=profile.test.package.redlock-rs.{opt-level=3,codegen-units=1,debug=false,incremental=false}
 
 # Short tests take longer to optimize than to run. The dev profile also reuses the dependencies built for .venv.
 # Line tables and incremental state would add half to the build time. A panic still reports its own file and line.
