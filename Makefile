@@ -64,7 +64,7 @@ test: $(TESTABLE) ## run the Rust tests, a short simulation, and the Python test
 	@.ci/total 'test-python | test-rust $(if $(CHECK_FOLLOWS),,test-short-simulation test-dialogs)'
 
 check: dev ## run linters, type checks, and slow and timing tests; test docs, recipes, mutants, other Pythons, dependents
-	@.ci/total '$(BUILD_STEPS)' '$(UNTIMED_STEPS)' '$(TIMING_STEPS)'
+	@.ci/total '$(BUILD_STEPS)' '$(UNTIMED_STEPS)' '$(TIMING_STEPS)' '$(OTHER_TIMING_STEPS)'
 
 coverage: .venv/.build .venvs/coverage/.installed .venvs/redlock-py/.installed # report line coverage in target/coverage
 	.ci/coverage $(PARALLEL) -m 'not (timing or check)'
@@ -136,14 +136,15 @@ clean: ## remove all build artifacts and virtual environments
 
 # ---- individual steps of `test` and `check` ----
 
-# The compilers run first, so that no test on real servers has to compete with them.
-BUILD_STEPS := release build-long-tests check-training \
-	| lint-python lint-words lint-actions lint-rust test-schedules $(if $(OLDEST_RUST),check-oldest-rust)
+# The builds run first, so that no test on real servers has to compete with them.
+BUILD_STEPS := release check-training lint-python lint-words lint-actions | lint-rust test-schedules build-long-tests
 # The second list uses the CPU time that the first one leaves idle.
-UNTIMED_STEPS := test-matrix test-slow-debug test-recipes test-oldest-redis-py \
-	| check-groups test-dependents test-redis-py-7 test-simulation test-mutants test-replies test-model test-script-model
-# These need an idle machine.
-TIMING_STEPS := test-timing test-timing-matrix test-timing-oldest-redis-py test-timing-dependents
+UNTIMED_STEPS := test-matrix test-two-pythons test-recipes test-oldest-redis-py \
+	| check-groups test-dependents test-redis-py-7 $(if $(OLDEST_RUST),check-oldest-rust) \
+	test-mutants test-replies test-model test-script-model
+# These mostly sleep, but must get the CPU as soon as they wake up. The simulation yields it to them.
+TIMING_STEPS := test-timing | test-simulation
+OTHER_TIMING_STEPS := test-timing-matrix test-timing-oldest-redis-py | test-timing-dependents
 
 # PyO3 reads the Python version from the interpreter in .venv.
 lint-rust: docs-rust | .venv/bin/python # run rustdoc, rustfmt and Clippy
@@ -226,7 +227,7 @@ check-training: .venvs/training/.installed $(WHEEL) # briefly run the training o
 check-oldest-rust: # check that all targets compile with the minimum Rust version in Cargo.toml
 	$(if $(OLDEST_RUST),PATH="$(OLDEST_RUST):$$PATH",rustup run --install $(RUST_VERSION)) \
 		env PYO3_NO_PYTHON=1 PYO3_BUILD_EXTENSION_MODULE=1 \
-		cargo check --locked --quiet --all-targets --features python,model --target-dir target/oldest-rust
+		nice -n 19 cargo check --locked --quiet --all-targets --features python,model --target-dir target/oldest-rust
 
 export SEED SEEDS FIRST_SEED BUG BROKEN
 
@@ -257,8 +258,8 @@ test-slow: $(TESTABLE) # run the slow tests, including the variants for other ev
 	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and not (timing or check)'
 
 # `test-matrix` runs all slow tests on the oldest Python, so these are the ones that can behave differently on another.
-test-slow-debug: $(TESTABLE) # run the slow tests that `make check` needs on the debug build
-	$(BIN)/python -m pytest $(PARALLEL) -m 'slow and (two_pythons or newest_python) and not (timing or check or valkey91)' \
+test-two-pythons: $(TESTABLE) release # run the slow tests that are sensitive to the Python version
+	$(RELEASE)/python -m pytest $(PARALLEL) -m 'slow and (two_pythons or newest_python) and not (timing or check or valkey91)' \
 		$$(.ci/marked two_pythons newest_python)
 
 test-timing: $(TESTABLE) release # run the tests that depend on real durations; needs an idle machine
@@ -271,7 +272,7 @@ test-timing-dependents: $(TESTABLE) $(WHEEL) # run the timing tests of packages 
 	$(BIN)/python -m pytest -m timing tests/dependents/dependents.py
 
 test-recipes: $(TESTABLE) $(UWSGI) docs-site release # test the docs examples and wheel contents, and run the largest tests
-	$(RELEASE)/python -m pytest $(PARALLEL) -m 'check and not timing'
+	$(RELEASE)/python -m pytest $(PARALLEL) -m 'check and not timing' $$(.ci/marked check)
 
 test-matrix: $(TESTABLE) $(WHEEL) # run `test-wheel` on the oldest Python, and some tests on the newest
 	PYTEST_XDIST_AUTO_NUM_WORKERS=6 .ci/matrix untimed $(PARALLEL) # the slow tests wait more
