@@ -337,11 +337,17 @@ async def _task_calls(block: Block, times: Iterator[float], hold: Callable[[], f
     return calls
 
 
+async def _read_line() -> str:
+    if "gevent.monkey" in sys.modules:  # the thread would be a greenlet, whose result may not wake up the loop
+        return sys.stdin.readline()
+    return await asyncio.to_thread(sys.stdin.readline)
+
+
 async def main() -> None:
     """Carry out the commands until the input ends."""
     logging.disable()  # servers fail on purpose
     worker = Worker(sys.argv[1], sys.argv[2:])
-    while line := await asyncio.to_thread(sys.stdin.readline):
+    while line := await _read_line():
         command, *arguments = json.loads(line)
         answer = getattr(worker, command)(*arguments)
         print(json.dumps(await answer if inspect.isawaitable(answer) else answer), flush=True)
