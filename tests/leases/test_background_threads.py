@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import importlib.util
+import itertools
 import threading
 import time
 
@@ -181,22 +182,37 @@ def test_brief_stall_does_not_take_a_thread_per_lease(server):
 
 
 @pytest.mark.timing
-@pytest.mark.parametrize("count, delay, most_threads", [(300, 0.4, 300), (3000, 0, 2 * THREADS)])
-def test_many_short_leases_survive(masters, count, delay, most_threads):
-    client = custom_client(masters(1)[0], is_async=False)
-    dlm = Redlock([client])
-    run_script, threads = client.eval, []
+def test_slow_calls_among_fast_ones_add_no_threads():
+    """As when some calls wait for the GIL. More threads would make that worse."""
+    (server,) = servers = MemoryServers(1)
+    dlm = Redlock(servers)
+    leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(30 * THREADS)]
+    run_script, delays, threads = server.eval, itertools.cycle([0, 0, 0.2]), []
 
     def delayed(*arguments):
         threads.append(threading.active_count())
-        return (delay and time.sleep(delay)) or run_script(*arguments)
+        if delay := next(delays):
+            time.sleep(delay)
+        return run_script(*arguments)
 
-    client.eval = delayed
+    server.eval = delayed
     others = threading.active_count()
-    leases = [take(dlm, f"r{number}", ttl=3 if delay else 6) for number in range(count)]
+    make_due(leases)
+    wait_for_renewal(leases)
+    assert max(threads) - others <= 3 * THREADS
+    del server.eval
+    release(leases)
+
+
+@pytest.mark.timing
+def test_many_short_leases_survive_slow_replies(server):
+    client = custom_client(server, is_async=False)
+    dlm = Redlock([client])
+    run_script = client.eval
+    client.eval = lambda *arguments: time.sleep(0.4) or run_script(*arguments)
+    leases = [take(dlm, f"r{number}", ttl=3) for number in range(300)]
     time.sleep(7)
     assert dlm.stats().lost == 0
-    assert max(threads) - others <= most_threads + 2  # the event thread, and the pool's timer
     del client.eval
     release(leases)
 
