@@ -832,7 +832,7 @@ def custom_cluster_manager(request, interface, cluster):
 @pytest.mark.parametrize("name", ["r", "{r}"], ids=["many slots", "one slot"])
 def test_custom_cluster_client_inspects_and_frees_semaphore(custom_cluster_manager, cluster, caplog, name):
     dlm = custom_cluster_manager
-    leases = [dlm.semaphore(name, 3, ttl=60, renew=False).acquire() for _ in range(3)]  # each query takes a second
+    leases = [dlm.semaphore(name, 3, ttl=600, renew=False).acquire() for _ in range(3)]  # each query takes seconds
     assert sorted(holder.permit for holder in dlm.status(name).holders) == [1, 2, 3]
     second = next(holder for holder in dlm.status(name).holders if holder.permit == 2)
     assert dlm.force_release(name, holder=second) is True

@@ -84,7 +84,7 @@ def test_rejected_mget_is_no_outage(interface, masters, caplog, delegates, rules
     (server,) = masters(1)
     dlm = interface.manager([user_with(server, *rules)], delegates=delegates)
     assert (dlm.locked("r"), dlm.status("r")) == (False, None)
-    occupy([server])
+    occupy([server], ttl=600_000)  # each query through a custom client takes seconds
     assert dlm.locked("r")
     assert dlm.status("r")
     assert (caplog.messages, dlm.stats().servers[0].errors) == ([], 0)
@@ -96,7 +96,7 @@ def test_mget_across_slots_through_custom_client_is_no_outage(spawn, caplog):
     server.admin.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
     wait_until(lambda: b"cluster_state:ok" in server.admin.execute_command("CLUSTER", "INFO"))
     dlm = Redlock([custom_client(server, is_async=False)])
-    occupy([server])
+    occupy([server], ttl=600_000)
     assert dlm.locked("r")
     assert dlm.status("r")
     assert caplog.messages == []
