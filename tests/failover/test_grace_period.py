@@ -9,7 +9,7 @@ import pytest
 
 from redlock import Redlock
 from support.locks import HANG_TIMEOUT, TTL_MS, take, warm
-from support.restarts import GRACE_PERIOD, LONG_TTL, USER_WITHOUT_INFO, as_user, grace_periods, lock_once
+from support.restarts import GRACE_PERIOD, LONG_TTL, USER_WITHOUT_INFO, WITHOUT_LATENCY, as_user, grace_periods, lock_once
 from support.servers import wait_until
 from support.topology import replicate
 
@@ -49,6 +49,7 @@ def test_new_leases_wait_out_grace_period_but_lock_does_not(spawn, caplog, timed
 
 
 @pytest.mark.slow
+@WITHOUT_LATENCY
 def test_waiter_that_needs_restarted_server_does_not_spin(spawn):
     occupied, free, restarted = servers = [spawn() for _ in range(3)]
     dlm = Redlock([server.url for server in servers])
@@ -57,7 +58,7 @@ def test_waiter_that_needs_restarted_server_does_not_spin(spawn):
     restarted.restart()
     free.admin.config_resetstat()
     with dlm.mutex("r", timeout=HANG_TIMEOUT):
-        assert free.info("cmdstat_set")["calls"] < 50
+        assert free.info("cmdstat_set")["calls"] < 20
 
 
 @pytest.mark.timing

@@ -897,11 +897,12 @@ def test_foreign_value_blocks_lock_and_is_kept(masters, caplog):
     (server,) = masters(1)
     server.admin.rpush("list", "x")
     server.admin.set("string", "x")
-    dlm = manager([server], retry_count=1)
+    dlm = manager([with_long_timeout(server)], retry_count=1)
     for name in ("list", "string"):
         assert dlm.lock(name, TTL_MS) is False
         assert dlm.unlock(Lock(0, name, b"k" * 22)) is None
     assert "WRONGTYPE" in caplog.text
+    assert dlm.stats().servers[0].errors == 0  # Redis 6.2 wraps a script's error in another
     assert server.keys() == {b"list", b"string"}
 
 
