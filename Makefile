@@ -136,7 +136,7 @@ clean: ## remove all build artifacts and virtual environments
 
 # ---- individual steps of `test` and `check` ----
 
-# The builds run first, so that no test on real servers has to compete with them.
+# The long builds run first, so that the tests on real servers need not compete with them.
 BUILD_STEPS := release check-training lint-python lint-words lint-actions | lint-rust test-schedules build-long-tests
 # The second list uses the CPU time that the first one leaves idle.
 UNTIMED_STEPS := test-matrix test-two-pythons test-recipes test-oldest-redis-py \
@@ -272,10 +272,11 @@ test-timing-dependents: $(TESTABLE) $(WHEEL) # run the timing tests of packages 
 	$(BIN)/python -m pytest -m timing tests/dependents/dependents.py
 
 test-recipes: $(TESTABLE) $(UWSGI) docs-site release # test the docs examples and wheel contents, and run the largest tests
-	$(RELEASE)/python -m pytest $(PARALLEL) -m 'check and not timing' $$(.ci/marked check)
+	$(RELEASE)/python -m pytest $(PARALLEL) -m 'check and not timing'
 
+# The slow tests wait more than the fast ones, so they get more workers.
 test-matrix: $(TESTABLE) $(WHEEL) # run `test-wheel` on the oldest Python, and some tests on the newest
-	PYTEST_XDIST_AUTO_NUM_WORKERS=6 .ci/matrix untimed $(PARALLEL) # the slow tests wait more
+	PYTEST_XDIST_AUTO_NUM_WORKERS=$$((PYTEST_XDIST_AUTO_NUM_WORKERS * 3 / 2)) .ci/matrix untimed $(PARALLEL)
 
 # This gates a release. The environment has only the wheel and the `test` group. redlock-py gets an environment of the
 # same Python version, because the differential tests need the same redis-py in both.

@@ -27,6 +27,8 @@ from support.scripted import Action
 from support.servers import wait_until
 from support.topology import GOSSIP
 
+pytestmark = pytest.mark.two_pythons  # for its default server: tracking and promotion differ from Redis 7 on
+
 
 @pytest.fixture
 def server(spawn):

@@ -13,6 +13,8 @@ from support.restarts import GRACE_PERIOD, LONG_TTL, WITHOUT_LATENCY, as_user, g
 from support.servers import wait_until
 from support.topology import replicate
 
+pytestmark = pytest.mark.two_pythons  # for its default server: tracking and promotion differ from Redis 7 on
+
 # Each kind of lock, and another one that conflicts with it.
 CONFLICTS = {
     "mutex": (lambda dlm, **options: dlm.mutex("r", **options),) * 2,

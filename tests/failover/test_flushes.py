@@ -34,6 +34,8 @@ from support.scripted import OK, Action
 from support.servers import wait_until
 from support.topology import SERVICE
 
+pytestmark = pytest.mark.two_pythons  # for its default server: tracking and promotion differ from Redis 7 on
+
 FLUSH_WAIT = 2.0  # seconds
 FLUSHED = "after a FLUSHDB or FLUSHALL"  # part of the message of a loss
 WATCH_TIME = 0.5  # seconds in which a holder would have turned tracking on, or restored a key

@@ -13,6 +13,8 @@ from support.restarts import GRACE_PERIOD, LONG_TTL, USER_WITHOUT_INFO, WITHOUT_
 from support.servers import wait_until
 from support.topology import replicate
 
+pytestmark = pytest.mark.two_pythons  # for its default server: tracking and promotion differ from Redis 7 on
+
 
 def commands(server):
     """The number of calls of each command, except the test's own."""

@@ -17,6 +17,8 @@ from support.programs import Program
 from support.restarts import GRACE_PERIOD, LONG_TTL, RESTART, WITHOUT_LATENCY, restart_until_restored, stranger
 from support.servers import wait_until
 
+pytestmark = pytest.mark.two_pythons  # for its default server: tracking and promotion differ from Redis 7 on
+
 SETTLE = 0.5  # seconds in which a holder would have restored a key
 
 
