@@ -9,7 +9,15 @@ import pytest
 
 from redlock import Redlock
 from support.locks import HANG_TIMEOUT, TTL_MS, take, warm
-from support.restarts import GRACE_PERIOD, LONG_TTL, USER_WITHOUT_INFO, WITHOUT_LATENCY, as_user, grace_periods, lock_once
+from support.restarts import (
+    GRACE_PERIOD,
+    LONG_TTL,
+    USER_WITHOUT_INFO,
+    WITHOUT_LATENCY,
+    as_user,
+    grace_periods,
+    lock_once,
+)
 from support.servers import wait_until
 from support.topology import replicate
 
