@@ -142,7 +142,7 @@ BUILD_STEPS := release check-training lint-python lint-words lint-actions | lint
 UNTIMED_STEPS := test-matrix test-two-pythons test-recipes test-oldest-redis-py \
 	| check-groups test-dependents test-redis-py-7 $(if $(OLDEST_RUST),check-oldest-rust) \
 	test-mutants test-replies test-model test-script-model
-# These mostly sleep, but must get the CPU as soon as they wake up. The simulation yields it to them.
+# The timing tests mostly sleep, but need the CPU as soon as they wake up, so the simulation has a low priority.
 TIMING_STEPS := test-timing | test-simulation
 OTHER_TIMING_STEPS := test-timing-matrix test-timing-oldest-redis-py | test-timing-dependents
 
@@ -262,7 +262,7 @@ test-two-pythons: $(TESTABLE) release # run the slow tests that are sensitive to
 	$(RELEASE)/python -m pytest $(PARALLEL) -m 'slow and (two_pythons or newest_python) and not (timing or check or valkey91)' \
 		$$(.ci/marked two_pythons newest_python)
 
-test-timing: $(TESTABLE) release # run the tests that depend on real durations; needs an idle machine
+test-timing: $(TESTABLE) release # run the tests that depend on real durations; can fail on a busy machine
 	$(RELEASE)/python -m pytest $(PARALLEL) -m timing
 
 test-timing-matrix: $(TESTABLE) $(WHEEL) # run timing tests on other Python versions
