@@ -55,7 +55,7 @@ def test_single_attempt_gets_free_lock(spawn, make_proxy):
     server = spawn(aof=True)
     network = make_proxy(server)
     network.jitter = 0.06
-    with idle_callers([network], [0] * 12, "&socket_timeout=5") as call:
+    with idle_callers([network], [0] * 12) as call:
         server.restart()
         assert call() >= GRACE_PERIOD
 
