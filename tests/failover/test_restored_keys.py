@@ -14,7 +14,7 @@ from redlock import AsyncRedlock, LockContended, LockLost, Redlock
 from support.locks import HANG_TIMEOUT, assert_refused, held, nothing_left, take, warm
 from support.loops import run
 from support.programs import Program
-from support.restarts import GRACE_PERIOD, LONG_TTL, RESTART, WITHOUT_LATENCY, restart_until_restored, stranger
+from support.restarts import LONG_TTL, RESTART, WITHOUT_LATENCY, restart_until_restored, stranger
 from support.servers import wait_until
 
 pytestmark = pytest.mark.two_pythons  # for its default server: tracking and promotion differ from Redis 7 on
@@ -331,15 +331,22 @@ def test_on_lost_gets_restored_lock_through_another_object(server, host):
 
 @pytest.mark.timing
 @WITHOUT_LATENCY
-def test_many_leases_are_restored_within_grace_period(server):
+def test_restoring_many_leases_costs_about_as_much_as_acquiring_them(server):
+    """In CPU time, which other processes don't affect. test_restart_overlaps.py checks the duration."""
     source = """
+        import time
         dlm = Redlock([sys.argv[1]])
+        start = time.process_time()
         leases = [take(dlm, f"r{number}", ttl=120) for number in range(int(sys.argv[2]))]
+        acquired = time.process_time()
         say("held")
         hear()
+        say((time.process_time() - acquired) / (acquired - start))
     """
     count = 10_000
     with Program(source, server.url, str(count)) as holder:
         assert holder.hear() == "held"
         server.restart()
-        wait_until(lambda: server.admin.dbsize() == count, GRACE_PERIOD, "every key")
+        wait_until(lambda: server.admin.dbsize() == count, HANG_TIMEOUT, "every key")
+        holder.say()
+        assert float(holder.hear()) < 1.5
