@@ -206,7 +206,8 @@ def test_slow_calls_among_fast_ones_add_no_threads():
 
 @pytest.mark.timing
 def test_many_short_leases_survive_slow_replies(server):
-    client = custom_client(server, is_async=False)
+    # Opening a connection for each of the threads would take seconds of CPU time.
+    client = custom_client(server, is_async=False, single_connection_client=True)
     dlm = Redlock([client])
     run_script = client.eval
     client.eval = lambda *arguments: time.sleep(0.4) or run_script(*arguments)
