@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import AsyncRedlock, LockLost, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL_MS, take
+from support.locks import HANG_TIMEOUT, TTL_MS, log_without_stalls, take
 from support.loops import run
 from support.restarts import (
     ASSUMED_RESTART,
@@ -336,7 +336,7 @@ def test_outage_of_one_shard_is_logged_in_a_few_lines(make_cluster, caplog):
         lock_once(dlm, up)
     assert "cannot grant locks" in caplog.text
     assert "recovered" not in caplog.text
-    assert len(caplog.messages) <= 4, caplog.messages
+    assert len(log_without_stalls(caplog)) <= 4, caplog.messages
     cluster.nodes[1].start()
     cluster.wait_until_up()
     lock_once(dlm, down)

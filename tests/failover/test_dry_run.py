@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import LockContended, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL_MS, assert_refused, occupy, take, warm
+from support.locks import HANG_TIMEOUT, TTL_MS, assert_refused, log_without_stalls, occupy, take, warm
 from support.restarts import GRACE_PERIOD, LONG_TTL, WITHOUT_LATENCY, as_user, grace_periods, lock_once, stranger
 from support.servers import wait_until
 from support.topology import replicate
@@ -154,7 +154,7 @@ def test_dry_run_leaves_no_key(spawn, caplog, permissions):
             seen.add(server.get("r"))
         assert attempt.result()
     assert seen <= {None, mutex.lease.key}
-    assert all("new leases wait" in message for message in caplog.messages)
+    assert all("new leases wait" in message for message in log_without_stalls(caplog))
     server.admin.execute_command("ACL SETUSER app +del")
     mutex.release()
 

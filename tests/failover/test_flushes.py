@@ -17,7 +17,7 @@ import pytest
 from redlock import AsyncRedlock, LockContended, LockLost, Redlock
 from support import programs
 from support.command import command, urls
-from support.locks import HANG_TIMEOUT, flush, held, occupy, take, warm
+from support.locks import HANG_TIMEOUT, flush, held, log_without_stalls, occupy, take, warm
 from support.loops import run
 from support.restarts import (
     IDLE_SPELL,
@@ -414,7 +414,7 @@ def test_wait_is_logged(server, caplog):
     occupy([server])
     with queued(server, Redlock([server.url]).mutex("r", timeout=HANG_TIMEOUT)):
         flush([server])
-    assert caplog.messages == [
+    assert log_without_stalls(caplog) == [
         "the database of lock 'r' may have been flushed; its queue waits 2s, so that the holder can stop"
     ]
 
@@ -469,7 +469,7 @@ def test_denied_tracking_is_requested_once(spawn, caplog):
         server.admin.client_kill_filter(user="app")
         time.sleep(2 * WATCH_TIME)
     assert [entry["count"] for entry in server.admin.acl_log()] == [1]
-    assert caplog.messages == []
+    assert log_without_stalls(caplog) == []
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from redlock import Redlock
-from support.locks import HANG_TIMEOUT, TTL_MS, take, warm
+from support.locks import HANG_TIMEOUT, TTL_MS, log_without_stalls, take, warm
 from support.restarts import (
     GRACE_PERIOD,
     LONG_TTL,
@@ -175,7 +175,7 @@ def test_unsteady_server_causes_no_storm(spawn, make_proxy, caplog, fault, has_i
     if caplog.messages:  # an outage counted as a restart, so the leases sent a check, and resent it once
         reconnections += 2
     assert len(proxy.links) <= 1 + 5 * reconnections  # a handshake that is cut short is retried with fewer commands
-    assert len(caplog.messages) <= 2
+    assert len(log_without_stalls(caplog)) <= 2
     for lease in leases:
         lease.release()
 

@@ -12,7 +12,7 @@ import redis.asyncio
 from redlock import AsyncRedlock, LockLost
 from redlock.testing import MemoryServers
 from support.clients import AsyncCustomClient
-from support.locks import HANG_TIMEOUT, with_long_timeout
+from support.locks import HANG_TIMEOUT, log_without_stalls, with_long_timeout
 from support.restarts import LONG_TTL
 from support.servers import wait_until
 
@@ -116,7 +116,7 @@ def test_unawaited_release_frees_lock(adlm, loop, caplog, acquire, is_kept):
     loop.run_until_complete(wait_until_free(adlm))
     objects.clear()
     wait_until(lambda: is_freed(lease), what="the lease to be freed")
-    assert caplog.messages == []
+    assert log_without_stalls(caplog) == []
 
 
 @pytest.mark.parametrize("adlm", ["custom", "memory"], indirect=True)

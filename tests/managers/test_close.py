@@ -14,7 +14,19 @@ import redis
 
 from redlock import AsyncRedlock, Redlock
 from support.clients import CustomClient
-from support.locks import TTL_MS, TTL_SECONDS, amanager, assert_refused, awarm, held, manager, nothing_left, take, warm
+from support.locks import (
+    TTL_MS,
+    TTL_SECONDS,
+    amanager,
+    assert_refused,
+    await_renewal,
+    awarm,
+    held,
+    manager,
+    nothing_left,
+    take,
+    warm,
+)
 from support.proxy import Mode
 from support.servers import wait_until
 
@@ -33,9 +45,9 @@ def disconnected(servers, timeout=4):
 
 def test_close_disconnects_callers_waiters_and_renewals(interface, servers):
     dlm = interface.manager(servers)
-    with dlm.mutex("r", ttl=3):
+    with dlm.mutex("r") as lease:
         assert_refused(dlm, timeout=0.1)
-        wait_until(lambda: dlm.stats().extended)
+        await_renewal(lease)
     close(dlm)
     disconnected(servers)
     close(dlm)

@@ -33,7 +33,7 @@ def test_rounds_votes_and_reconnects_are_logged(interface, spawn, caplog):
         assert text not in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.timing
 def test_background_renewals_and_repairs_are_logged(interface, servers, caplog):
     with interface.manager(servers).mutex("r", ttl=3):
         caplog.set_level(logging.DEBUG, "redlock")

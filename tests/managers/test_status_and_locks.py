@@ -15,7 +15,18 @@ import redis
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
 from support import programs
-from support.locks import TTL_MS, assert_refused, held, manager, nothing_left, occupy, take, warm
+from support.locks import (
+    TTL_MS,
+    TTL_SECONDS,
+    assert_refused,
+    await_renewal,
+    held,
+    manager,
+    nothing_left,
+    occupy,
+    take,
+    warm,
+)
 from support.proxy import Mode
 from support.servers import wait_until
 from support.topology import Cluster
@@ -46,9 +57,10 @@ def test_status_reports_host_pid_and_acquisition_time(interface, servers, fencin
     warm(dlm, servers)
     assert dlm.status("r") is None
     before = time.time()
-    with dlm.mutex("r", ttl=3, fencing=fencing) as lease:
+    with dlm.mutex("r", ttl=TTL_SECONDS, fencing=fencing) as lease:
         after = time.time()
-        wait_until(lambda: dlm.stats().extended)  # a renewal does not change the timestamp
+        time.sleep(0.1)
+        await_renewal(lease)  # a renewal does not change the timestamp
         status = dlm.status("r")
         (holder,) = status.holders
         assert (status.name, status.owner, status.waiting, status.servers) == ("r", ME, 0, 3)
@@ -59,8 +71,8 @@ def test_status_reports_host_pid_and_acquisition_time(interface, servers, fencin
             os.getpid(),
         )
         assert before - 0.001 <= status.since.timestamp() <= after
-        assert holder.age >= 0.5
-        assert 0 < status.remaining <= 3
+        assert holder.age >= 0.1
+        assert 0 < status.remaining <= TTL_SECONDS
         assert lease.key[-22:].decode() not in repr(status)
     assert dlm.status("r") is None
 

@@ -17,7 +17,7 @@ import redlock
 from redlock import LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock._core.registry import Registry
 from redlock.testing import MemoryServers
-from support.locks import HANG_TIMEOUT, TTL_MS, manager, nothing_left, occupy, with_long_timeout
+from support.locks import HANG_TIMEOUT, TTL_MS, await_renewal, manager, nothing_left, occupy, with_long_timeout
 from support.programs import run
 from support.scripted import NIL, DelayedReply
 from support.servers import wait_until
@@ -35,7 +35,8 @@ def test_mutex_renews_and_accepts_lease_options(servers):
     with dlm.mutex("r", owner="me", fencing=True) as lease:
         assert (round(lease.remaining, -1), lease.key[:3], bool(lease.token)) == (30, b"me:", True)
         assert manager(servers).mutex("r").locked()
-    with dlm.mutex("r", ttl=3):
+    with dlm.mutex("r") as lease:
+        await_renewal(lease)
         wait_until(lambda: dlm.stats().extended)
     assert not dlm.locked("r")
 

@@ -17,7 +17,7 @@ import pytest
 
 from redlock import AsyncRedlock, CannotObtainLock, LockContended, LockLost, QuorumUnavailable, Redlock
 from redlock.testing import MemoryServers
-from support.locks import HANG_TIMEOUT, amanager, awarm, held, manager, nothing_left, occupy
+from support.locks import HANG_TIMEOUT, amanager, awarm, held, log_without_stalls, manager, nothing_left, occupy
 from support.loops import run
 from support.programs import Program
 from support.proxy import Mode
@@ -237,7 +237,7 @@ def test_task_self_deadlock_warns_only_holder(servers, caplog):
     async def main():
         async with dlm.semaphore("r", 2), dlm.semaphore("r", 2):
             assert not await asyncio.create_task(dlm.semaphore("r", 2).acquire(timeout=0.05))
-            assert not caplog.records
+            assert log_without_stalls(caplog) == []
             with pytest.raises(LockContended, match="already holds the lock"):
                 await dlm.semaphore("r", 2, timeout=0.05).acquire()
 

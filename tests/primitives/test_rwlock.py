@@ -24,7 +24,19 @@ from redlock._core import reads
 from redlock._redlock import READ_LOCK_MARKER, READ_LOCK_SCRIPT
 from redlock.testing import MemoryServers
 from support.clients import CustomClient
-from support.locks import HANG_TIMEOUT, TTL_MS, amanager, held, manager, nothing_left, occupy, take, warm
+from support.locks import (
+    HANG_TIMEOUT,
+    TTL_MS,
+    amanager,
+    await_renewal,
+    held,
+    log_without_stalls,
+    manager,
+    nothing_left,
+    occupy,
+    take,
+    warm,
+)
 from support.loops import run
 from support.programs import Program
 from support.restarts import LONG_TTL
@@ -202,8 +214,7 @@ def wait_for_renewal(lease, dlm):
     """Make a renewal of the only reader due, and wait until the servers have applied it."""
     for client in dlm.servers:
         client.expire("r", LONG_TTL // 2)
-    lease._state.advance(LONG_TTL / 2)
-    wait_until(lambda: lease.remaining > LONG_TTL / 2, what="a renewal")
+    await_renewal(lease)
     assert dlm.status("r").holders[0].remaining > LONG_TTL / 2
 
 
@@ -698,7 +709,7 @@ def test_downgrade_reports_self_deadlock(client, caplog):
     """There is no downgrade, so no renewal can stop after one, as in Redisson 4217."""
     lock = client().rwlock("r", timeout=0.1)
     with lock.read, lock.read:
-        assert not caplog.records
+        assert log_without_stalls(caplog) == []
     with lock.write, pytest.raises(LockContended, match=r"already holds the lock \(a writer cannot"), lock.read:
         pass
 

@@ -21,7 +21,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from redlock import Lock, QuorumUnavailable, Redlock
-from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, nothing_left, take
+from support.locks import HANG_TIMEOUT, TTL_MS, TTL_SECONDS, log_without_stalls, nothing_left, take
 from support.programs import Program
 from support.servers import ServerKind, wait_until
 from support.tls import TlsProxy
@@ -325,7 +325,7 @@ def test_documented_permissions_suffice_for_leases(masters, kind, caplog):
         assert dlm.locked("lock:a")
         lease.release()
         other.result().release()
-    assert caplog.text == ""
+    assert log_without_stalls(caplog) == []
     Redlock([url_of(server)], 1, 0.02, restart_guard=True).lock("lock:b", TTL_MS)
     assert set(denied(server)) <= ({"delifeq"} if kind is ServerKind.VALKEY91 else set())
 

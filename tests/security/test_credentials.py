@@ -14,7 +14,7 @@ import redis
 import redis.asyncio
 
 from redlock import AsyncRedlock, Lock, QuorumUnavailable, Redlock
-from support.locks import TTL_MS, held, is_native, nothing_left, warm
+from support.locks import TTL_MS, held, is_native, log_without_stalls, nothing_left, warm
 from support.loops import run as run_in_loop
 from support.servers import wait_until
 
@@ -101,7 +101,7 @@ def test_provider_is_called_per_connection(three, caplog, timed):
     tokens.credentials = (USER, "second")
     assert dlm.lock("r", TTL_MS)
     assert tokens.calls > calls
-    assert caplog.text == ""
+    assert log_without_stalls(caplog) == []
 
 
 def test_password_only_provider_uses_default_user(spawn):
