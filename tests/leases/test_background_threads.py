@@ -205,16 +205,23 @@ def test_slow_calls_among_fast_ones_add_no_threads():
 
 
 @pytest.mark.timing
-def test_many_short_leases_survive_slow_replies(server):
-    # Opening a connection for each of the threads would take seconds of CPU time.
-    client = custom_client(server, is_async=False, single_connection_client=True)
-    dlm = Redlock([client])
-    run_script = client.eval
-    client.eval = lambda *arguments: time.sleep(0.4) or run_script(*arguments)
-    leases = [take(dlm, f"r{number}", ttl=3) for number in range(300)]
-    time.sleep(7)
-    assert dlm.stats().lost == 0
-    del client.eval
+def test_slow_calls_get_more_threads():
+    """300 leases with a TTL of three seconds need 90 threads at this delay, which does not count as stuck."""
+    (server,) = servers = MemoryServers(1)
+    dlm = Redlock(servers)
+    leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(15 * THREADS)]
+    run_script, threads = server.eval, set()
+
+    def delayed(*arguments):
+        threads.add(threading.current_thread())
+        time.sleep(0.3)
+        return run_script(*arguments)
+
+    server.eval = delayed
+    make_due(leases)
+    wait_for_renewal(leases)
+    assert len(threads) >= 4 * THREADS
+    del server.eval
     release(leases)
 
 
