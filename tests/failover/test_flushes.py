@@ -493,10 +493,10 @@ def test_idle_connection_survives_thousands_of_announcements(server):
     dlm = Redlock([server.url])
     with dlm.mutex("r", ttl=LONG_TTL):
         wait_for_listeners(server)
+        (listener,) = [each["id"] for each in server.connections() if "t" in each["flags"]]
     pipeline = server.client(db=1).pipeline(transaction=False)
     for _ in range(5000):
         pipeline.flushdb()
     pipeline.execute()
-    connections = server.info("total_connections_received")
     lock_once(dlm)
-    assert server.info("total_connections_received") == connections
+    assert listener in [each["id"] for each in server.connections()]
