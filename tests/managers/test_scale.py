@@ -36,7 +36,8 @@ def test_burst_of_fenced_calls_keeps_connection(masters, make_proxy):
             *(atake(adlm, name, ttl=TTL_SECONDS, renew=False, fencing=True) for name in names)
         )
         assert all(lease.token for lease in leases)
-        assert len(proxy.links) == 1  # now, since the driver may help with releases while the loop is this busy
+        # A slow reply may have opened a spare connection, and the driver may use its own for the releases.
+        assert sum(b"EVAL" in link.sent for link in proxy.links) == 1
         await asyncio.gather(*(lease.release() for lease in leases))
 
     asyncio.run(main())
