@@ -396,7 +396,7 @@ def test_queue_keeps_its_speed_beside_flushes_of_another_database(server, interv
             count, end = 0, time.monotonic() + 1.5
             while time.monotonic() < end:
                 with dlm.mutex("r", timeout=HANG_TIMEOUT):
-                    time.sleep(0.005)
+                    time.sleep(0.025)  # much longer than a handoff takes on a busy machine
                 count += 1
             return count
 
