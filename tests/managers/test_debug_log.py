@@ -5,12 +5,10 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
-import time
 
 import pytest
 
 from redlock import Lease, Lock, Redlock
-from redlock._redlock import sync_debug_log
 from support.command import run_cli, urls
 from support.locks import TTL_MS, TTL_SECONDS, take
 from support.programs import run
@@ -20,16 +18,16 @@ from support.servers import wait_until
 def test_rounds_votes_and_reconnects_are_logged(interface, spawn, caplog):
     server = spawn(password="hunter2")
     dlm = interface.manager([server])
-    assert dlm.lock("before", TTL_MS)
+    assert dlm.lock("too early", TTL_MS)
     with caplog.at_level(logging.DEBUG, "redlock"):
         server.restart()
         lock = dlm.lock("r\n%s", TTL_MS)
         assert not dlm.mutex("r\n%s").acquire(blocking=False)
         dlm.unlock(lock)
-    assert dlm.lock("later", TTL_MS)
+    assert dlm.lock("too late", TTL_MS)
     for text in ('lock "r\\n%s": round begins', "connected to", "Granted", "Refused", "not acquired", "Released"):
         assert text in caplog.text
-    for text in ("before", "later", "hunter2", lock.key.decode()):
+    for text in ("too early", "too late", "hunter2", lock.key.decode()):
         assert text not in caplog.text
 
 
@@ -56,22 +54,27 @@ def test_waiting_call_logs_rounds(interface, masters, caplog):
 
 
 @pytest.mark.slow
-def test_log_backlog_is_bounded_and_keeps_timestamps(masters, caplog, monkeypatch):
-    dlm, names = Redlock([masters(1)[0].url]), list(range(3400))
-
-    def acquire_locks(_):
-        while names:
-            assert dlm.lock(f"r{names.pop()}", TTL_MS)
-        return True
-
-    monkeypatch.setattr(caplog.handler, "filters", [acquire_locks])
-    caplog.set_level(logging.DEBUG, "redlock")
-    dlm.lock("first", TTL_MS)
-    end = time.time()
-    sync_debug_log()
-    assert len(caplog.records) < 10_100
-    (dropped,) = (record for record in caplog.records if "debug records were dropped" in record.message)
-    assert dropped.created < end
+def test_log_backlog_is_bounded_and_keeps_timestamps(server):
+    """In a new process, because the backlog would also hold the retries that earlier tests left behind."""
+    source = """
+        import logging, time
+        from redlock._redlock import sync_debug_log
+        dlm, names, records = Redlock(sys.argv[1:]), list(range(3400)), []
+        def acquire_locks(record):
+            records.append(record)
+            while names:
+                assert dlm.lock(f"r{names.pop()}", 10_000)
+        logging.getLogger("redlock").addFilter(acquire_locks)
+        logging.getLogger("redlock").setLevel("DEBUG")
+        dlm.lock("first", 10_000)
+        end = time.time()
+        sync_debug_log()
+        (dropped,) = (record for record in records if "debug records were dropped" in record.getMessage())
+        say(len(records), dropped.created < end)
+    """
+    count, has_original_time = run(source, server.url).split()
+    assert int(count) < 10_100
+    assert has_original_time == "True"
 
 
 def test_lease_checks_do_not_flush_debug_records(masters, caplog, monkeypatch):
