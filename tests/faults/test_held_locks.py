@@ -113,7 +113,11 @@ def test_single_attempt_succeeds_if_minority_times_out_in_mid_round(servers, mak
         await asyncio.to_thread(wait_until, lambda: adlm.stats().servers[2].timeouts > timeouts)
         for proxy in slow:
             proxy.allowed_sets = float("inf")
-        assert all(await calls)
+        locks = await calls
+        assert all(locks)
+        servers[2].thaw()
+        for lock in locks:  # otherwise their backfills would be retried during later tests
+            await adlm.unlock(lock)
 
     asyncio.run(main())
     assert not any(str(proxy.port) in caplog.text for proxy in slow)
