@@ -10,7 +10,7 @@ import pytest
 
 from redlock import AsyncRedlock
 from support.clients import also_through_delegates
-from support.locks import TTL_MS, amanager, awarm, held, manager, occupy, take, warm
+from support.locks import TTL_MS, amanager, await_renewal, awarm, held, manager, occupy, take, warm
 from support.proxy import Mode
 from support.servers import wait_until
 
@@ -76,8 +76,7 @@ def test_lease_won_in_race_survives_one_fault(servers, make_proxy, fault):
     servers[2].admin.delete("r")
 
     getattr(servers[0], fault)()
-    lease._state.advance(LONG_TTL / 2)  # a renewal is due
-    wait_until(lambda: lease.remaining > LONG_TTL / 2)
+    await_renewal(lease)
     assert held(servers[1:]) == [lease.key] * 2
 
 

@@ -206,7 +206,7 @@ def test_slow_calls_among_fast_ones_add_no_threads():
 
 @pytest.mark.timing
 def test_slow_calls_get_more_threads():
-    """300 leases with a TTL of three seconds need 90 threads at this delay, which does not count as stuck."""
+    """The delay is too short for a call to count as stuck, which would also add threads."""
     (server,) = servers = MemoryServers(1)
     dlm = Redlock(servers)
     leases = [take(dlm, f"r{number}", ttl=TTL) for number in range(15 * THREADS)]

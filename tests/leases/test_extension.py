@@ -19,6 +19,7 @@ from support.locks import (
     TTL_MS,
     TTL_SECONDS,
     amanager,
+    await_renewal,
     flush,
     held,
     manager,
@@ -309,8 +310,7 @@ def test_renewal_does_not_undo_extend_by_other_manager(servers, interface):
     with dlm.mutex("r", ttl=TTL_SECONDS) as lease:
         assert manager(servers).extend(Lock(0, "r", lease.key), 1000 * LONG)
         for _ in range(2):
-            lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
-            wait_until(lambda: lease.remaining > TTL_SECONDS / 2)
+            await_renewal(lease)
         wait_until(lambda: dlm.stats().extended >= 2)
         assert sum(server.admin.pttl("r") > 1000 * LONG / 2 for server in servers) >= 2
 
@@ -322,8 +322,7 @@ def test_lease_is_renewed_at_maxmemory(masters, interface):
     with interface.manager([server]).mutex("r", ttl=TTL_SECONDS) as lease:
         server.admin.pexpire("r", TTL_MS // 2)
         server.admin.config_set("maxmemory", 1)
-        lease._state.advance(TTL_SECONDS / 2)  # renewal is now due
-        wait_until(lambda: lease.remaining > TTL_SECONDS / 2)
+        await_renewal(lease)
         assert server.admin.pttl("r") > TTL_MS // 2
         assert not lease.lost.is_set()
         assert held([server]) == [lease.key]
